@@ -243,13 +243,35 @@ def test_commands_reply_and_write_as_in_redis(
     assert COMMANDS.keys() - names == ABOUT_THE_SERVER
 
 
+def has_numbers_of_arm(redis_port: int) -> bool:
+    """Ask Redis and not this machine, because Redis may run in an emulator."""
+    with Wire(redis_port) as redis:
+        return bool(redis("EVAL", "return 2^63", 0) == 2**63 - 1)
+
+
+@pytest.fixture
+def _skip_on_arm(redis_port: int) -> None:
+    """On every processor, kvcore gives scripts the numbers of Redis on x86-64."""
+    if has_numbers_of_arm(redis_port):
+        pytest.skip("on Arm, Redis gives scripts other results for huge numbers and for `%` than on x86-64")
+
+
+@pytest.mark.servers
+def test_no_comparison_is_skipped_on_x86_64(redis_port: int) -> None:
+    """If a new Redis changes its numbers on x86-64, this test fails, so that the skipped comparisons are noticed."""
+    with Wire(redis_port) as redis:
+        is_x86_64 = re.search(rb"\nos:.* x86_64\r", redis("INFO", "server")) is not None
+
+    assert not (is_x86_64 and has_numbers_of_arm(redis_port))
+
+
 def without_lines(reply: Any) -> Any:
     """Remove the line at the end of an error, which kvcore does not know after a tail call."""
     return re.sub(r"(@user_script)(:\d+)?\.$", r"\1", reply) if isinstance(reply, str) else reply
 
 
 @pytest.mark.servers
-@pytest.mark.usefixtures("kvcore_url")
+@pytest.mark.usefixtures("_skip_on_arm", "kvcore_url")
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize(
     ("store", "scripts"), [("memory", 300), pytest.param("sqlite", 10_000, marks=pytest.mark.slow)]
@@ -291,9 +313,10 @@ MSET ab 1 abb 1 ba 1 b 1 - 1 ] 1 a* 1 a\ 1 | KEYS [] | KEYS [^] | KEYS [b-a] | K
 KEYS a\* | KEYS a*b | KEYS ab*b | KEYS *b*b | KEYS *a*? | KEYS ?? | KEYS a**
 """
 RARE_NUMBERS = (
-    "2^62, -2^62, 2^62 + 1024, 2^63, -2^63, -2^64, 1/0, -1/0, 1e-6, 1e-7, 1.5e-6, 1.2345678e-3, 1.2345678e-4, "
-    "1234.1234567, 12345.1234567, 12345.123456, 1234567890123e7, 50000000001e8, 12345678901234567e3"
+    "2^62, -2^62, 2^62 + 1024, -2^63, -2^64, -1/0, 1e-6, 1e-7, 1.5e-6, 1.2345678e-3, 1.2345678e-4, "
+    "1234.1234567, 12345.1234567, 12345.123456, 50000000001e8"
 )
+NUMBERS_ABOVE_INTEGERS = "2^63, 1/0, 1234567890123e7, 12345678901234567e3"
 RARE_SCRIPTS = [
     *(f"return {{{number}, redis.call('ECHO', {number})}}" for number in RARE_NUMBERS.split(", ")),
     "return redis.pcall()",
@@ -336,3 +359,14 @@ def test_rare_cases_reply_and_write_as_in_redis(kvcore_config: dict[str, Any], r
             replies = normalize(commands, node.pipeline(*commands))
             assert replies == normalize(commands, redis.pipeline(*commands)), commands
             assert read_keys(node) == read_keys(redis), commands
+
+
+@pytest.mark.servers
+@pytest.mark.usefixtures("_skip_on_arm", "kvcore_url")
+@pytest.mark.parametrize("store", ["memory"])
+def test_numbers_above_the_highest_integer_reply_as_in_redis(kvcore_config: dict[str, Any], redis_port: int) -> None:
+    """C leaves their conversion to an integer undefined, so the processor decides."""
+    with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
+        for number in NUMBERS_ABOVE_INTEGERS.split(", "):
+            words = ("EVAL", f"return {{{number}, redis.call('ECHO', {number})}}", 0)
+            assert node(*words) == redis(*words), number
