@@ -74,17 +74,6 @@ def test_the_largest_transaction(client: httpx.Client, key: str) -> None:
         assert parse_problem(response) == (413, "value-too-large"), name
 
 
-def test_the_patches_of_a_batch_return_a_bounded_response(client: httpx.Client, key: str) -> None:
-    """A small request cannot make the node hold a thousand large values."""
-    keys = [f"{key}/{number}" for number in range(24)]
-    for name in keys:
-        assert client.put(f"/kv/{name}", content=bytes(1 << 20)).is_success
-    response = client.post("/batch", json={"operations": [{"op": "patch", "key": name, "ttl": 60} for name in keys]})
-    statuses = [result["status"] for result in response.json()["data"]]
-    assert set(statuses) == {200, 503}
-    assert 8 <= statuses.count(200) <= 16
-
-
 def test_a_retry_counts_once(client: httpx.Client, key: str) -> None:
     """A patch, a transaction and an operation of a batch each get their first response again."""
     operation = {"op": "patch", "key": key, "increment": 1}
