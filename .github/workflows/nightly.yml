@@ -14,18 +14,18 @@ concurrency:
 jobs:
   long:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    # See the job `short` in tests.yml.
+    timeout-minutes: 360 # the most that GitHub allows
+    # See the job `short` in tests.yml. Tests need SYS_PTRACE to inspect PostgreSQL, which runs as another user.
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size 1g
+      options: --init --shm-size 1g --cap-add SYS_PTRACE
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
           fetch-depth: 0 # the upgrade test and the speed guard install earlier commits
       - name: Let Git read a checkout that another user owns
-        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+        run: git config --system --add safe.directory '*' # with only the workspace, the speed guard could not clone it
       - name: Install the oldest Node.js that the TypeScript client declares
         uses: actions/setup-node@v6
         with:
@@ -39,16 +39,20 @@ jobs:
   # The oldest servers that kvcore supports. All other jobs download the versions in deploy/downloads.toml.
   debian-servers:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 180
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size 1g
+      options: --init --shm-size 1g --cap-add SYS_PTRACE
     env:
       SERVERS_PATH: /usr/bin
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - name: Install Node.js, because Debian's version is too old for the tests
+        uses: actions/setup-node@v6
+        with:
+          node-version: "20"
       - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light libnginx-mod-stream
       - run: ./test.sh -e plugins,cluster,deploy -- --slow -m "not nightly"
       - run: ./test.sh tests/load/test_slow_link.py

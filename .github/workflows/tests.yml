@@ -15,13 +15,16 @@ concurrency:
 
 jobs:
   short:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     # The oldest and the newest Python, because the job `matrix` runs neither the servers nor mypy and the linters.
     strategy:
       fail-fast: false
       matrix:
         python: ["3.11", "3.15"]
+        runner: [ubuntu-24.04]
+        include:
+          - {python: "3.15", runner: ubuntu-24.04-arm}
     # As root on Debian 12, test.sh installs Chromium. Tests kill servers, so an init process must reap their children.
     container:
       image: python:${{ matrix.python }}-bookworm

@@ -65,6 +65,7 @@ def test_an_export_can_be_imported_elsewhere(
         assert value.json() == "newer"
 
 
+@pytest.mark.linux  # macOS discards the unread output of a terminal that is closed
 def test_the_progress_is_shown_on_a_terminal(queue_node: PoisonNode, tmp_path: Path) -> None:
     """It does not mix with the result on stdout."""
     path = tmp_path / "in.jsonl"

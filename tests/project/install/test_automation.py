@@ -57,6 +57,16 @@ def test_the_workflow_covers_the_tested_pythons() -> None:
     assert {job["python"] for job in JOBS["tests.yml:matrix"]["strategy"]["matrix"]["include"]} == set(TESTED_PYTHONS)
 
 
+def test_each_job_in_a_container_installs_node() -> None:
+    """Otherwise test.sh installs Debian's Node.js 18, with which the tests that run npm fail."""
+    assert [name for name, job in JOBS.items() if "container" in job and "actions/setup-node" not in str(job)] == []
+
+
+def test_the_long_run_has_twice_its_time() -> None:
+    """CONTRIBUTING.md gives `./test.sh all` up to three hours."""
+    assert JOBS["nightly.yml:long"]["timeout-minutes"] >= 2 * 180
+
+
 @pytest.mark.parametrize("name", REGISTRY_JOBS)
 def test_a_registry_is_off_until_the_owner_turns_it_on(name: str) -> None:
     """The guide names the switch. The job waits for the tested release, and gets no stored password and no sources."""

@@ -83,7 +83,8 @@ class Pipe:
         self.stream = os.fdopen(write_fd, "w")
         self.handler = LineHandler(write_fd)
         self.handler.setFormatter(logging.Formatter())
-        fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 16_384)
+        if sys.platform == "linux":
+            fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 16_384)
         os.set_blocking(self.read_fd, False)
 
     def write(self, message: str) -> None:
@@ -258,6 +259,7 @@ def test_an_announcement_is_written_at_every_level(pipe: Pipe) -> None:
     assert json.loads(line)["node"] == "b3d0e9b2"
 
 
+@pytest.mark.linux  # only Linux can set the size of the pipe
 def test_a_full_pipe_loses_lines_and_reports_how_many(pipe: Pipe) -> None:
     """Nothing waits for a reader that does not read. The lines that it gets are whole."""
     pipe.write("first")
@@ -273,6 +275,7 @@ def test_a_full_pipe_loses_lines_and_reports_how_many(pipe: Pipe) -> None:
     assert last == "again"
 
 
+@pytest.mark.linux  # only Linux can set the size of the pipe
 def test_a_line_after_a_torn_line_is_whole(pipe: Pipe) -> None:
     """A line that does not fit into the pipe is torn; the next one starts on a new line."""
     pipe.write("x" * 100_000)
