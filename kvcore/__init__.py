@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.4.2"
+__version__ = "0.4.3"
 __all__ = ("__version__",)

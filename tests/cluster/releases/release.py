@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.4.1"
-PREVIOUS_COMMIT: Final = "f3da1bb9eec43bc4e8b67b7d20dbc3f7b16e29e8"
+PREVIOUS_VERSION: Final = "0.4.2"
+PREVIOUS_COMMIT: Final = "02b0898104ba1635f2308b0e95c53314c7558f2e"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
