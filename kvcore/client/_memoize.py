@@ -155,7 +155,7 @@ def _accepts(function: Callable[..., object], args: tuple[Any, ...], kwargs: dic
 def _choose_remedy(error: Exception, result_type: object) -> str | None:
     """Return what to do about a result that cannot be encoded or read back, if that is known."""
     if _contains_self(result_type):
-        return "Replace `Self` with the name of the class, in quotes, and return exactly that class"
+        return "Replace `Self` with the exact class of the result, and put the whole annotation in quotes"
     if isinstance(error, msgspec.ValidationError):
         return "Return exactly the declared type. If that is a class such as Counter, declare and return a dict"
     return None
@@ -315,7 +315,7 @@ class Memo:
         try:
             local_names = inspect.getclosurevars(original).nonlocals if inspect.isroutine(original) else {}
             hints = get_type_hints(holder, global_names, local_names, include_extras=True)
-        except (NameError, AttributeError, TypeError, ValueError):
+        except (NameError, AttributeError, SyntaxError, TypeError, ValueError):
             return Any
         return hints["return"]
 

@@ -3,9 +3,13 @@
 import inspect
 import sys
 from collections.abc import Callable
+from typing import Any, Final
 
+_WITHOUT_EVALUATION: Final[dict[str, Any]] = {}
 if sys.version_info >= (3, 14):
     from annotationlib import Format
+
+    _WITHOUT_EVALUATION["annotation_format"] = Format.STRING
 
 
 def get_signature(
@@ -15,7 +19,7 @@ def get_signature(
 
     From Python 3.14 on, an unquoted annotation may name a later class or an import for type checkers (PEP 649).
     The strings are those that `from __future__ import annotations` gives. Evaluation is tried first, because a string
-    cannot lead to a class that is defined inside a function or inside another class.
+    cannot be resolved to a class that is defined inside a function or inside another class.
 
     Raises:
         TypeError: `function` is not callable.
@@ -24,6 +28,4 @@ def get_signature(
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped, eval_str=eval_str)
     except Exception:  # noqa: BLE001 - an annotation can raise anything, and the next call raises all other errors again
-        if sys.version_info >= (3, 14):
-            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **_WITHOUT_EVALUATION)

@@ -19,7 +19,7 @@ from tests.support.annotations import FUTURE_IMPORT, USUAL_HEADER
 APPLICATION = """
 import asyncio, functools, sys, xml
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 from kvcore.client import AsyncClient, Client, _memoize
 
 if TYPE_CHECKING:
@@ -49,6 +49,11 @@ def parse(document: xml.dom.Node | None) -> User:
     print("parse")
     return User("Ada")
 
+# Python cannot turn a lambda in an unquoted annotation into a valid string.
+@client.memoize(ttl_s=600)
+def count(user: User | None) -> Annotated[int, lambda number: number > 0]:
+    return 1
+
 @async_client.memoize(ttl_s=600, key=select)
 async def fetch(database: Connection, name: str) -> User:
     print("fetch")
@@ -64,6 +69,7 @@ class User:
         print("list")
         return [cls("Ada")]
 
+assert count(None) == 1
 assert search(None, "Ada") == User.list() == [User("Ada")]
 assert wrapped(None, "Ada") == parse(None) == asyncio.run(fetch(None, "Ada")) == User("Ada")
 """
@@ -106,7 +112,7 @@ def test_unquoted_annotations_work_as_with_the_future_import(embedded: NodeProce
 
 
 def test_a_result_keeps_a_local_class(embedded: NodeProcess, key: str) -> None:
-    """Only the annotation names the class, so a string would not lead to that class."""
+    """Only the annotation names the class, so a string could not be resolved to that class."""
 
     @dataclass
     class Price:
@@ -130,7 +136,9 @@ def test_the_remedy_for_self_works(
     with Client(embedded.url) as client:
         memoize = client.memoize(ttl_s=60, prefix=key)
         memoize(getattr(User, method))(User("Ada"))
-        assert "Replace `Self` with the name of the class, in quotes" in caplog.text
+        assert (
+            "Replace `Self` with the exact class of the result, and put the whole annotation in quotes" in caplog.text
+        )
 
         caplog.clear()
         assert memoize(User.as_user)(User("Ada")) == User("Ada")
