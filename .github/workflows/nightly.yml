@@ -23,16 +23,34 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-          fetch-depth: 0 # the upgrade test and the speed guard install earlier commits
+          fetch-depth: 0 # the upgrade test installs an earlier commit
       - name: Let Git read a checkout that another user owns
-        run: git config --system --add safe.directory '*' # with only the workspace, the speed guard could not clone it
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install the oldest Node.js that the TypeScript client declares
         uses: actions/setup-node@v6
         with:
           node-version: "20"
       - run: ./test.sh all
-      - if: ${{ !cancelled() }}
-        run: ./test.sh -e api,plugins,project -- --slow -m nightly
+
+  # What the long run leaves out. This is a separate job, because the long run needs all the time that a job can have.
+  builds-and-speed:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 1g --cap-add SYS_PTRACE
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # the speed guard installs an earlier commit
+      # For the speed guard's `git clone .`, Git checks the path WORKSPACE/./.git, so the workspace alone is not enough.
+      - name: Let Git read and clone a checkout that another user owns
+        run: git config --system --add safe.directory '*'
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "20"
+      - run: ./test.sh -e api,plugins,project -- --slow -m nightly
       - if: ${{ !cancelled() }}
         run: ./test.sh -e speed
 
