@@ -1,4 +1,4 @@
-"""A batch that takes much of its deadline, and so needs an idle machine. It runs on the nodes of the API tests."""
+"""A batch that takes much of its deadline, and so needs an idle machine. It uses the fixtures of the API tests."""
 
 import httpx
 import pytest

@@ -36,7 +36,7 @@ def running_chromium() -> Iterator[Browser]:
     with sync_playwright() as playwright:
         browser = _launch_any(playwright, executables)
         if browser is None:
-            skip_or_fail(f"{' and '.join(executables)} cannot start ({_REMEDY})")
+            skip_or_fail(f"{' and '.join(executables)} cannot start ({_REMEDY}). To see why, run the test with CI=1")
 
         yield browser
         browser.close()

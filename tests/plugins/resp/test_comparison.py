@@ -279,7 +279,10 @@ def without_lines(reply: Any) -> Any:
 def test_scripts_reply_and_write_as_in_redis(
     kvcore_config: dict[str, Any], redis_port: int, protocol: int, scripts: int
 ) -> None:
-    """That includes the writes before a script's own error."""
+    """That includes the writes before a script's own error.
+
+    Arm skips all generated scripts, because the text of a script does not show whether it computes a huge number.
+    """
     rng = random.Random(protocol + scripts)
     with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
         redis("FLUSHALL")
@@ -316,7 +319,7 @@ RARE_NUMBERS = (
     "2^62, -2^62, 2^62 + 1024, -2^63, -2^64, -1/0, 1e-6, 1e-7, 1.5e-6, 1.2345678e-3, 1.2345678e-4, "
     "1234.1234567, 12345.1234567, 12345.123456, 50000000001e8"
 )
-NUMBERS_ABOVE_INTEGERS = "2^63, 1/0, 1234567890123e7, 12345678901234567e3"
+NUMBERS_ABOVE_INT64 = "2^63, 1/0, 1234567890123e7, 12345678901234567e3"
 RARE_SCRIPTS = [
     *(f"return {{{number}, redis.call('ECHO', {number})}}" for number in RARE_NUMBERS.split(", ")),
     "return redis.pcall()",
@@ -367,6 +370,6 @@ def test_rare_cases_reply_and_write_as_in_redis(kvcore_config: dict[str, Any], r
 def test_numbers_above_the_highest_integer_reply_as_in_redis(kvcore_config: dict[str, Any], redis_port: int) -> None:
     """C leaves their conversion to an integer undefined, so the processor decides."""
     with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
-        for number in NUMBERS_ABOVE_INTEGERS.split(", "):
+        for number in NUMBERS_ABOVE_INT64.split(", "):
             words = ("EVAL", f"return {{{number}, redis.call('ECHO', {number})}}", 0)
             assert node(*words) == redis(*words), number
