@@ -3,29 +3,33 @@
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, Final
+from contextlib import suppress
 
-_WITHOUT_EVALUATION: Final[dict[str, Any]] = {}
 if sys.version_info >= (3, 14):
     from annotationlib import Format
-
-    _WITHOUT_EVALUATION["annotation_format"] = Format.STRING
 
 
 def get_signature(
     function: Callable[..., object], *, follow_wrapped: bool = True, eval_str: bool = False
 ) -> inspect.Signature:
-    """Return what `inspect.signature` does. If an annotation cannot be evaluated yet, the annotations are strings.
+    """Return what `inspect.signature` does, even if an annotation cannot be evaluated yet.
 
-    From Python 3.14 on, an unquoted annotation may name a later class or an import for type checkers (PEP 649).
-    The strings are those that `from __future__ import annotations` gives. Evaluation is tried first, because a string
-    cannot be resolved to a class that is defined inside a function or inside another class.
+    From Python 3.14 on, an unquoted annotation may name a later class or an import for type checkers (PEP 649). The
+    annotations are then strings or contain forward references, and `typing.get_type_hints` can resolve them later.
 
     Raises:
-        TypeError: `function` is not callable.
+        TypeError: `function` is not callable, or Python cannot return its annotations in any format.
         ValueError: the function has no signature.
     """
-    try:
+    # Evaluate first, because a string cannot be resolved to a class that is defined inside a function or a class.
+    with suppress(Exception):  # an annotation can raise anything
         return inspect.signature(function, follow_wrapped=follow_wrapped, eval_str=eval_str)
-    except Exception:  # noqa: BLE001 - an annotation can raise anything, and the next call raises all other errors again
-        return inspect.signature(function, follow_wrapped=follow_wrapped, **_WITHOUT_EVALUATION)
+
+    if sys.version_info >= (3, 14):
+        # Prefer strings, because a forward reference stays unresolved inside an object such as `Validator(later)`.
+        try:
+            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+        except TypeError:  # Python cannot turn an annotation with an f-string into a string
+            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    else:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)

@@ -54,6 +54,14 @@ def parse(document: xml.dom.Node | None) -> User:
 def count(user: User | None) -> Annotated[int, lambda number: number > 0]:
     return 1
 
+# Python cannot turn an f-string in an unquoted annotation into a string at all.
+LIMIT = 10
+
+@client.memoize(ttl_s=600)
+def page(size: Annotated[int, f"at most {LIMIT}"], after: Connection | None = None) -> list[User] | None:
+    print("page")
+    return [User("Ada")]
+
 @async_client.memoize(ttl_s=600, key=select)
 async def fetch(database: Connection, name: str) -> User:
     print("fetch")
@@ -70,7 +78,7 @@ class User:
         return [cls("Ada")]
 
 assert count(None) == 1
-assert search(None, "Ada") == User.list() == [User("Ada")]
+assert search(None, "Ada") == User.list() == page(1) == [User("Ada")]
 assert wrapped(None, "Ada") == parse(None) == asyncio.run(fetch(None, "Ada")) == User("Ada")
 """
 
@@ -106,7 +114,7 @@ def test_unquoted_annotations_work_as_with_the_future_import(embedded: NodeProce
         environment = os.environ | {"KVCORE_URL": embedded.url}
         return subprocess.check_output([sys.executable, program], env=environment, text=True, timeout=100).split()
 
-    assert list_calls(USUAL_HEADER) == ["search", "list", "wrapped", "parse", "fetch"]
+    assert list_calls(USUAL_HEADER) == ["search", "list", "page", "wrapped", "parse", "fetch"]
     assert list_calls(USUAL_HEADER) == []
     assert list_calls(FUTURE_IMPORT) == []
 

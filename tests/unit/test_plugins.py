@@ -319,7 +319,7 @@ def kvcore_commands() -> Commands:
 
 @app.command()
 @connected
-def paint(connection: Connection, colour: Annotated[Colour, typer.Option("--in")]) -> None:
+def paint(connection: Connection, colour: Annotated[Colour, typer.Option("--in", help=HELP)]) -> None:
     print(colour, connection.url)
 
 Colour = enum.Enum("Colour", {"RED": "red"})
@@ -327,12 +327,17 @@ Commands = list[typer.Typer]
 """
 
 
-def test_hooks_and_commands_can_have_unquoted_annotations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("module", "help_text"), [("kvcore_plain_help", '"The colour."'), ("kvcore_formatted_help", 'f"See {__name__}."')]
+)
+def test_hooks_and_commands_can_have_unquoted_annotations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, help_text: str
+) -> None:
     """The annotations name later classes and imports for type checkers."""
-    (tmp_path / "kvcore_annotated.py").write_text(USUAL_HEADER + ANNOTATED_PLUGIN)
+    (tmp_path / f"{module}.py").write_text(USUAL_HEADER + ANNOTATED_PLUGIN.replace("HELP", help_text))
     monkeypatch.syspath_prepend(tmp_path)
 
-    plugins = load_plugins([EntryPoint("annotated", "kvcore_annotated", GROUP)])
+    plugins = load_plugins([EntryPoint("annotated", module, GROUP)])
     assert plugins.broken == []
     assert plugins.collect("kvcore_check_write") == [("annotated", print)]
 
