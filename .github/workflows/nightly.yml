@@ -35,7 +35,7 @@ jobs:
   # What the long run leaves out. This is a separate job, because the long run needs all the time that a job can have.
   builds-and-speed:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 45
     container:
       image: python:3.11-bookworm
       options: --init --shm-size 1g --cap-add SYS_PTRACE
