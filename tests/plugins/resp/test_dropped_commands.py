@@ -12,6 +12,12 @@ from tests.support.fakes import FakeStore
 
 WORD = bytes(50_000)
 """It counts in the memory budget, but it is too short for an upload."""
+SHORT_WORD = bytes(20_000)
+"""It counts too, and it fits into the first TCP segment of a connection, which can end after 32 KiB.
+
+If only a part of a command has arrived while an earlier command waits, the node stops reading. It then sees the reset
+only after the earlier command has ended.
+"""
 STAGES = {
     "words arrive": pack("MSET", "a", WORD, "b", WORD)[:-9],
     "upload arrives": pack("SET", "a", MEGABYTE)[:-9],
@@ -19,7 +25,7 @@ STAGES = {
     "shared write waits": pack("SET", "a", MEGABYTE),
     "lone write waits": pack("MSET", "a", WORD, *range(40)),
     "read waits": pack("MGET", "k" * 20_000, *range(20)),
-    "listing waits": pack("KEYS", "*") + pack("ECHO", WORD),
+    "listing waits": pack("KEYS", "*") + pack("ECHO", SHORT_WORD),
     "reply is unread": pack("GET", "big") * 30,
 }
 
