@@ -10,10 +10,14 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from functools import cache
 from importlib.metadata import Distribution, EntryPoint, entry_points
+from importlib.util import find_spec
+from itertools import accumulate
+from pathlib import Path
 from pkgutil import resolve_name
+from types import SimpleNamespace
 from typing import Any, Final, Literal, Protocol, get_args, overload
 
 import msgspec
@@ -27,8 +31,10 @@ from kvcore.backends.store import Store
 from kvcore.backends.tracer import TracerFactory
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.errors import PluginError
+from kvcore.system.places import describe_error, locate
 from kvcore.system.secret import redact
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
+from kvcore.wire.decoding import msgpack_decoder
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +61,13 @@ _ITEM_TYPES = {
     "kvcore_tracers": ["kvcore.backends.tracer:TracerFactory"],
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
+}
+_REQUIRED_METHODS: Final = {
+    "cache": "ping",
+    "queue": "ping",
+    "store": "ping",
+    "auth": "authenticate",
+    "tracing": "begin",
 }
 _PROTECTIVE_HOOKS: Final = ("kvcore_check_write", "kvcore_wrap_store")
 """A process does not start without a plugin that implements one of these, because they protect data."""
@@ -108,6 +121,7 @@ class PluginRegistry:
         self._factory_plugins: dict[tuple[Section, str], str] = {}
         self._conflicts: dict[tuple[Section, str], str] = {}
         self._missing_protections: dict[str, BrokenPlugin] = {}  # by hook: a skipped plugin that implements it
+        self._points: list[EntryPoint] = []  # of the loaded plugins
         self._is_logging = False
 
         if points is None:
@@ -168,6 +182,11 @@ class PluginRegistry:
                 stand_ins = [_returning(result) for result in reversed(results)] if is_wrapper else []
                 returned = _to_list(caller.call_extra(stand_ins, arguments))
                 returned = [_check_result(hook, result) for result in returned if result is not None]
+
+            # The hook may return None on purpose, but a forgotten `return` looks the same.
+            if hook in _PROTECTIVE_HOOKS and not returned and not is_wrapper:
+                place = locate(self.get_hook(plugin, hook))
+                logger.warning("the plugin %r has returned None from %s%s, so that hook is off", plugin, hook, place)
 
             providers += [(plugin, item) for item in _flatten(hook, returned)]
             # A wrapper's results replace the results so far, because it may have changed or removed some.
@@ -234,6 +253,26 @@ class PluginRegistry:
             factory.open.load()
         return factory
 
+    async def open(self, stack: AsyncExitStack, section: Section, name: str, *arguments: object) -> Any:
+        """Open what a factory provides, and leave the closing to `stack`. The factory's own errors pass through.
+
+        Raises:
+            PluginError: see `choose`, or the factory yields nothing usable.
+        """
+        factory = self.choose(section, name)
+        manager = factory.open(*arguments)
+        opened = await stack.enter_async_context(manager) if hasattr(manager, "__aenter__") else None
+
+        # For the core, None means that the settings have turned this part off, so a node would ask for no tokens.
+        method = _REQUIRED_METHODS[section]
+        if not callable(getattr(opened, method, None)) or isinstance(opened, type):
+            plugin = self._factory_plugins[section, name]
+            place = locate(factory.open.load() if isinstance(factory.open, LazyImport) else factory.open)
+            reason = f"`open` of {name!r} must return an async context manager that yields an object with `{method}`"
+            broken = self.add_broken(plugin, reason + (place or locate(self.get_hook(plugin, _FACTORY_HOOKS[section]))))
+            raise PluginError(f"{broken}; check that it yields the object, or that `__aenter__` returns it")
+        return opened
+
     def get_provider(self, kind: Kind, name: str) -> str:
         """Return the name of the plugin that provides a backend which `choose` has found."""
         return self._factory_plugins[kind, name]
@@ -287,10 +326,32 @@ class PluginRegistry:
         """Return True if a loaded plugin implements a hook."""
         return bool(getattr(self._manager.hook, hook).get_hookimpls())
 
+    def get_name(self, plugin: object) -> str | None:
+        """Return the name under which a module or object was loaded as a plugin, or None."""
+        return self._manager.get_name(plugin)
+
+    def get_hook(self, plugin: str, hook: str) -> object:
+        """Return the function with which a plugin implements a hook."""
+        return getattr(self._own_managers[plugin].hook, hook).get_hookimpls()[0].function
+
+    def find_code(self) -> dict[str, Path]:
+        """Return the file or folder of each module and package that belongs to an installed plugin, by its name."""
+        code = {}
+        for module in {module for point in self._points for module in _list_modules(point)}:
+            # Libraries may share a namespace package, so take the outermost package that has a file.
+            for name in accumulate(module.split("."), lambda outer, inner: f"{outer}.{inner}"):
+                with suppress(ImportError, ValueError):
+                    spec = find_spec(name)
+                    if spec and spec.origin:
+                        code[name] = Path(spec.origin).parent if spec.submodule_search_locations else Path(spec.origin)
+                        break
+        return code
+
     def reject_factory(self, section: Section, name: str, reason: str) -> None:
         """Remove a factory, and list its plugin as broken."""
         del self.factories[section][name]
-        self.add_broken(self._factory_plugins[section, name], reason)
+        plugin = self._factory_plugins[section, name]
+        self.add_broken(plugin, reason + locate(self.get_hook(plugin, _FACTORY_HOOKS[section])))
 
     def add_broken(self, plugin: str, reason: str) -> BrokenPlugin:
         """List a plugin as broken, and return the entry. Secrets are removed from the reason."""
@@ -319,9 +380,12 @@ class PluginRegistry:
             self._own_managers[name] = _register_alone(plugin, name)
             self._manager.register(plugin, name)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a module can raise anything
-            broken = self.add_broken(name, _describe_error(error))
+            broken = self.add_broken(name, describe_error(error, _find_refused_hook(plugin)))
             # Note the hooks with which the plugin would have protected data, so that no process runs without them.
             self._missing_protections |= dict.fromkeys(_list_protections(plugin), broken)
+        else:
+            if isinstance(source, EntryPoint):
+                self._points.append(source)
 
     def _list_implementers(self, hook: str) -> dict[str, bool]:
         """Return the plugins that implement a hook, and whether each is a wrapper, in the order in which they return.
@@ -350,7 +414,7 @@ class PluginRegistry:
         try:
             yield
         except (Exception, SystemExit) as error:
-            broken = self.add_broken(plugin, f"{hook}: {_describe_error(error)}")
+            broken = self.add_broken(plugin, f"{hook}: {describe_error(error, self.get_hook(plugin, hook))}")
             raise PluginError(f"{broken}; correct its settings, repair it, or uninstall it") from error
 
     def _check_protection(self, hook: str) -> None:
@@ -371,8 +435,14 @@ def _get_table(plugin: str) -> str:
     return re.sub(r"[^a-z0-9]+", "_", plugin.lower()).strip("_")
 
 
-def _describe_error(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+def _list_modules(point: EntryPoint) -> list[str]:
+    """Return the module of an entry point, and the other modules and packages at the top of its distribution."""
+    if point.dist is None or point.dist.name == "kvcore":  # all its modules have names that begin with kvcore
+        return [point.module]
+
+    # The files of an editable installation are not listed, but setuptools names its modules in top_level.txt.
+    installed = [file.parts[0].removesuffix(".py") for file in point.dist.files or () if file.suffix == ".py"]
+    return [point.module, *installed, *(point.dist.read_text("top_level.txt") or "").split()]
 
 
 def _create_manager() -> pluggy.PluginManager:
@@ -387,11 +457,27 @@ def _register_alone(plugin: object, name: str) -> pluggy.PluginManager:
     manager.register(plugin, name)
     manager.check_pending()
 
+    for protection in _PROTECTIVE_HOOKS:
+        if hasattr(plugin, protection) and not getattr(manager.hook, protection).get_hookimpls():
+            raise TypeError(f"{protection} would not be called: put @hookimpl above it")
+
     for hook in manager.get_hookcallers(plugin) or ():
         if hook.has_spec() and any(_is_async(impl.function) for impl in hook.get_hookimpls()):
             advice = ": put @asynccontextmanager below @hookimpl" if hook.name == "kvcore_lifespan" else ""
             raise TypeError(f"{hook.name} must not be async{advice}")
     return manager
+
+
+def _find_refused_hook(plugin: object) -> object:
+    """Return the function for which `_register_alone` refuses a plugin, or None. The errors of pluggy have no place."""
+    for name in dir(plugin):
+        with suppress(Exception):
+            function = getattr(plugin, name)
+            try:
+                _register_alone(SimpleNamespace(**{name: function}), name)
+            except Exception:  # noqa: BLE001 - pluggy evaluates the plugin's annotations
+                return function
+    return None
 
 
 def _list_protections(plugin: object) -> Iterator[str]:
@@ -439,7 +525,7 @@ def _check_result(hook: str, result: object) -> object:
     elif hook == "kvcore_settings":
         if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
             raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
-        _ = msgspec.structs.fields(result)  # raises if an annotation cannot be evaluated
+        msgpack_decoder(result)  # raises for an unusable type, at any depth
     elif hook == "kvcore_lifespan":
         if not isinstance(result, AbstractAsyncContextManager):
             raise TypeError(f"expected an async context manager, got {type(result).__name__}")

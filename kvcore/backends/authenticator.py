@@ -1,6 +1,6 @@
 """Grants, and the contract of plugins that authenticate requests."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Literal, Protocol
 
@@ -15,19 +15,38 @@ SYSTEM_PREFIX: Final = "kvcore/"
 """kvcore keeps its own state under this prefix, such as the cursors of plugins. Writing there also needs `admin`."""
 
 
+class InvalidGrantError(TypeError):
+    """A grant, or one of its members, has the wrong type. The message has no value, so it can be logged."""
+
+
 class Grant(msgspec.Struct, frozen=True, gc=False):
     """What a token allows.
 
     Attributes:
         name: Identifies the caller. Grants with the same name share their idempotency keys and rate limits. It appears
             in logs and in `kvctl status`, so it must not reveal the token.
-        scopes: The allowed scopes.
+        scopes: The allowed scopes. A set, a list or a tuple works too, but one text does not.
         prefixes: A key is allowed if it begins with one of these. The prefix "" allows all keys.
+
+    Raises:
+        TypeError: a member has the wrong type.
     """
 
     name: str
     scopes: frozenset[Scope]
     prefixes: tuple[str, ...] = ("",)
+
+    def __post_init__(self) -> None:
+        # `in` also works on a text and on a dict, so "wiki-admin" and {"admin": False} would have the scope admin.
+        has_denial = isinstance(self.scopes, Mapping) and any(value is False for value in self.scopes.values())
+        if not isinstance(self.name, str):
+            raise InvalidGrantError(f"the name of a Grant must be a str, not {type(self.name).__name__}")
+        if has_denial or not _has_texts(self.scopes, Collection):
+            raise InvalidGrantError(
+                "the scopes of a Grant must be a collection of str, such as frozenset(text.split())"
+            )
+        if not _has_texts(self.prefixes, tuple):
+            raise InvalidGrantError('the prefixes of a Grant must be a tuple of str, such as ("shop/",)')
 
     def check(self, scope: Scope, key: str) -> None:
         """Check access to a key. With the scope `read`, this also covers all keys that begin with `key`.
@@ -74,6 +93,10 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
         return ForbiddenError(f"the token does not allow this (its scopes: {scopes}; its keys: {keys})")
 
 
+def _has_texts(items: Any, kind: type) -> bool:
+    return isinstance(items, kind) and not isinstance(items, str) and all(isinstance(item, str) for item in items)  # type: ignore[attr-defined]  # `kind` is iterable
+
+
 UNRESTRICTED: Final = Grant("anybody", frozenset(("read", "write", "admin")))
 """The grant of all requests if the node asks for no tokens."""
 ANONYMOUS: Final = Grant("anonymous", frozenset())
@@ -86,8 +109,11 @@ class Authenticator(Protocol):
     async def authenticate(self, token: str) -> Grant | None:
         """Return what a bearer token allows, or None if the token is not valid.
 
-        `token` can be any string, and is empty if the request has no token. Neither the time that this takes, nor its
-        logs and errors, may reveal anything about valid tokens.
+        `token` can be any string, and is empty if the request has no token. Over HTTP, it is also empty if the token
+        has other characters than RFC 6750 allows: letters, digits, `-._~+/`, and `=` at the end. Neither the time that
+        this takes, nor its logs and errors, may reveal anything about valid tokens.
+
+        kvcore sets no deadline for this call and keeps no result, so give a remote call its own timeout and cache.
 
         Raises:
             UnavailableError: the token cannot be checked now.

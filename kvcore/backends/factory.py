@@ -19,6 +19,7 @@ from kvcore.backends.status import Status
 from kvcore.backends.store import Listing, PrefixFences, Store
 from kvcore.errors import PluginError, UnsupportedError
 from kvcore.system.extras import install_hint, require_server
+from kvcore.system.places import describe_error
 
 Kind = Literal["cache", "queue", "store"]
 
@@ -106,7 +107,7 @@ class LazyImport(msgspec.Struct, frozen=True):
             if self.extra and isinstance(error, ImportError):
                 # If the server's own libraries are missing too, report that, and not only the driver.
                 require_server(self.extra)
-            reason = f"{type(error).__name__}: {error}"
+            reason = describe_error(error)
             remedy = install_hint(self.extra) if self.extra else "reinstall its plugin"
             raise PluginError(f"cannot import {self.name} ({reason}): {remedy}") from error
 

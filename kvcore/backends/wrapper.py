@@ -13,7 +13,9 @@ patches the values that this wrapper has encoded.
 
 from __future__ import annotations
 
+import logging
 import re
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -29,8 +31,12 @@ from kvcore.backends.store import MAX_READ_BYTES, KeyMetadata, Listing, PrefixFe
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.errors import KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
+from kvcore.system.places import locate
+
+logger = logging.getLogger(__name__)
 
 _LABEL: Final = re.compile(r"@(?P<name>\w+):(?P<size>\d{1,18}) ")
+_BYTES: Final = (bytes, bytearray, memoryview)
 _RESULT_LABEL: Final = b"\0wrapped"
 """The start of a saved result that a wrapper has encoded, or has failed to decode.
 
@@ -74,6 +80,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
 
         self.capabilities = inner.capabilities  # type: ignore[misc]  # a backend has them on its class
         self._result_label = _RESULT_LABEL + self.name.encode() + b" "
+        self._logged_reasons: set[str] = set()
 
     def encode(self, key: str, value: bytes, media_type: str) -> bytes | None:
         """Return the bytes to store, or None to store the value as it is.
@@ -105,7 +112,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         if entry.value is None:
             return entry
 
-        data = self.encode(key, entry.value, entry.media_type)
+        data = self._encode_checked(key, entry.value, entry.media_type)
         if data is None:
             return entry
         return Entry(entry.version, data, f"@{self.name}:{len(entry.value)} {entry.media_type}", entry.expires_at_ms)
@@ -120,10 +127,11 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         label = self.match_label(stored.media_type)
         try:
             if label is None:
-                self.check_unencoded()
+                self._check_unencoded()
                 return stored
             media_type = stored.media_type[label.end() :]
-            return Entry(stored.version, self.decode(key, stored.value, media_type), media_type, stored.expires_at_ms)
+            value = self._decode_checked(key, stored.value, media_type)
+            return Entry(stored.version, value, media_type, stored.expires_at_ms)
         except Exception as error:  # noqa: BLE001 - damaged data can make a decoder raise anything
             # The core recognises an unreadable value by its label, so add a label if the value has none.
             media_type = stored.media_type if label else f"@{self.name}:{len(stored.value)} {stored.media_type}"
@@ -133,6 +141,24 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         """Return this wrapper's label in a media type of `inner`, or None if it has not encoded the value."""
         label = _LABEL.match(media_type)
         return label if label and label["name"] == self.name else None
+
+    # A slip in one of the next three methods must fail. For example, None from `decode` would look like a deleted key.
+
+    def _encode_checked(self, key: str, value: bytes, media_type: str) -> bytes | None:
+        data = self.encode(key, value, media_type)
+        if data is not None and not isinstance(data, _BYTES):
+            raise TypeError(f"`encode`{locate(self.encode)} must return bytes or None, not {type(data).__name__}")
+        return data
+
+    def _decode_checked(self, key: str, data: bytes, media_type: str) -> bytes:
+        value = self.decode(key, data, media_type)
+        if not isinstance(value, _BYTES):
+            raise TypeError(f"`decode` must return bytes, not {type(value).__name__}")
+        return value
+
+    def _check_unencoded(self) -> None:
+        if self.check_unencoded() is not None:  # type: ignore[func-returns-value]  # a subclass may return False
+            raise TypeError("`check_unencoded` must return None or raise an exception")
 
     def _without_label(self, stored: Entry) -> Entry:
         label = self.match_label(stored.media_type)
@@ -148,19 +174,19 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         return replace(mutation, entry=self.encode_entry(mutation.key, mutation.entry))
 
     def _encode_result(self, digest: bytes, result: SavedResult) -> SavedResult:
-        data = self.encode(f"\0{digest.hex()}", result.data, "")
+        data = self._encode_checked(f"\0{digest.hex()}", result.data, "")
         return result if data is None else SavedResult(self._result_label + data, result.ttl_s)
 
     def _decode_result(self, digest: bytes, stored: bytes) -> bytes:
         """Reverse `_encode_result`. If the data cannot be decoded, return an `unreadable_result` with the reason."""
         try:
             if stored.startswith(self._result_label):
-                return self.decode(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
+                return self._decode_checked(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
 
             # This wrapper has not encoded the result. If `inner` has marked it as unreadable, keep that reason.
             is_unreadable = stored.startswith(_RESULT_LABEL + b" ")
             if not is_unreadable:
-                self.check_unencoded()
+                self._check_unencoded()
         except Exception as error:  # noqa: BLE001 - as in `decode_entry`
             return unreadable_result(self._explain(error))
 
@@ -169,7 +195,12 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     def _explain(self, error: Exception) -> str:
         if isinstance(error, KvcoreError):
             return str(error)
-        return f"the store wrapper {self.name} raised {type(error).__name__}"  # the message might quote the value
+
+        reason = f"the store wrapper {self.name} raised {type(error).__name__}"  # the message might quote the value
+        if reason not in self._logged_reasons:  # once, because every read of the value fails again
+            self._logged_reasons.add(reason)
+            logger.error("%s%s\n%s", reason, locate(self.decode), "".join(traceback.format_tb(error.__traceback__)))
+        return reason
 
     # --- calls in which values pass -----------------------------------------------------------------------------------
 

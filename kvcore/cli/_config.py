@@ -20,6 +20,7 @@ from kvcore.cli.files import is_stdout, is_stream
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, PluginError, SettingsError
 from kvcore.system.extras import require_server
+from kvcore.system.places import describe_error, locate
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings, SettingDescription
@@ -190,14 +191,15 @@ def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) ->
 
     for plugin, group in groups:
         name = group.info.name
+        hook = registry.get_hook(plugin, "kvcore_commands")
         if name in reserved or name in commands:
-            registry.add_broken(plugin, f"the command {name!r} exists already")
+            registry.add_broken(plugin, f"the command {name!r} exists already{locate(hook)}")
             continue
 
         try:
             commands[name] = get_group(group)
         except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
-            registry.add_broken(plugin, f"the command {name!r} is invalid: {error}")
+            registry.add_broken(plugin, f"the command {name!r} is invalid: {describe_error(error, hook)}")
     return commands
 
 

@@ -1,6 +1,7 @@
 """The HTTP application of a node or worker: Litestar with all handlers, behind the middleware."""
 
 import logging
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -8,6 +9,7 @@ from typing import Any, Final, cast, get_args
 
 from litestar import Controller, Litestar
 from litestar.di import Provide
+from litestar.handlers import BaseRouteHandler
 from litestar.openapi.config import OpenAPIConfig
 from litestar.types import ControllerRouterHandler, Scope
 
@@ -42,6 +44,7 @@ from kvcore.http.routing import KEY_PATH, RouteTable
 from kvcore.http.scope import DEPENDENCIES
 from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.registry import PluginRegistry
+from kvcore.system.places import describe_error
 
 logger = logging.getLogger(__name__)
 
@@ -108,10 +111,17 @@ def build_routes(plugins: PluginRegistry, resolved: ResolvedSettings) -> Litesta
         try:
             app = _build_with_plugins([*accepted, *plugin_routes])
         except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
-            plugins.add_broken(plugin, f"its routes are left out: {type(error).__name__}: {error}")
+            culprit = _find_failed_handler(error) or plugins.get_hook(plugin, "kvcore_routes")
+            plugins.add_broken(plugin, f"its routes are left out: {describe_error(error, culprit)}")
         else:
             accepted += plugin_routes
     return app
+
+
+def _find_failed_handler(error: Exception) -> object:
+    """Return the function of the handler that was being checked when an error was raised, or None."""
+    owners = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return next((owner.fn for owner in owners if isinstance(owner, BaseRouteHandler)), None)
 
 
 def build_worker_app(worker: WorkerInstance) -> Middleware:

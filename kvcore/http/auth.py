@@ -17,7 +17,7 @@ from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
 from kvcore.http.scope import TOKEN_NAME
-from kvcore.node.auth.authentication import is_open_by_default, report_authenticator_bug
+from kvcore.node.auth.authentication import check_grant, is_open_by_default, report_authenticator_bug
 from kvcore.node.runtime import Instance, Node
 from kvcore.system.environment import is_loopback
 from kvcore.wire.validation.errors import InvalidRequestError
@@ -100,12 +100,13 @@ class RequestAuthorizer:
 
         try:
             grant = await authenticator.authenticate(extract_token(scope))
+            check_grant(grant)
         except UnauthenticatedError as error:
             raise _build_refusal(scope, str(error)) from None
         except KvcoreError:
             raise
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
-            raise report_authenticator_bug(error) from None
+            raise report_authenticator_bug(authenticator, error) from None
 
         if grant is None:
             hint = "send it as `Authorization: Bearer …`, or as the password of Basic authentication"

@@ -11,6 +11,7 @@ from kvcore.errors import KvcoreError
 from kvcore.http.auth import get_request_key
 from kvcore.http.problems import MEDIA_TYPE, internal_error, problem_response
 from kvcore.http.requests import AnyRequest
+from kvcore.system.places import locate
 from kvcore.wire.problems import PROBLEMS
 
 logger = logging.getLogger(__name__)
@@ -49,6 +50,10 @@ def handle_exception(request: AnyRequest, error: Exception) -> Any:
         fallback = route_handler.resolve_exception_handlers().get(500)
         if fallback:
             return fallback(request, error)
+        # The traceback has no line of the plugin if Litestar refuses what the route has returned.
+        error.__notes__ = [
+            *dict.fromkeys([*getattr(error, "__notes__", ()), f"in the route{locate(route_handler.fn)}"])
+        ]
 
     return internal_error(get_request_key(request.scope), error)
 

@@ -200,7 +200,8 @@ def test_a_plugin_may_exit_on_import(tmp_path: Path, monkeypatch: pytest.MonkeyP
     """The process continues."""
     (tmp_path / "kvcore_exits.py").write_text("raise SystemExit(3)")
     monkeypatch.syspath_prepend(tmp_path)
-    assert load_plugins([EntryPoint("bad", "kvcore_exits", GROUP)]).broken[0].reason == "SystemExit: 3"
+    (broken,) = load_plugins([EntryPoint("bad", "kvcore_exits", GROUP)]).broken
+    assert broken.reason == f"SystemExit: 3 (at {tmp_path / 'kvcore_exits.py'}:1)"
 
 
 def test_a_duplicate_name_or_scheme_fails_only_when_chosen() -> None:

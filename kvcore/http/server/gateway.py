@@ -17,7 +17,7 @@ from kvcore.http.monitor import REFUSALS
 from kvcore.http.problems import problem_response
 from kvcore.http.server.system import create_socket, raise_file_limit_for_port
 from kvcore.http.server.tls import TlsLayer, load_tls
-from kvcore.node.auth.authentication import report_authenticator_bug
+from kvcore.node.auth.authentication import check_grant, report_authenticator_bug
 from kvcore.node.logs import announce
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
@@ -128,13 +128,15 @@ class NodeGateway:
             return UNRESTRICTED
 
         try:
-            return await authenticator.authenticate(token)
+            grant = await authenticator.authenticate(token)
+            check_grant(grant)
         except AccessError:
             return None
         except KvcoreError:
             raise
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
-            raise report_authenticator_bug(error) from None
+            raise report_authenticator_bug(authenticator, error) from None
+        return grant
 
     def check_rate(self, grant: Grant | None, address: str) -> None:
         """Raise `RateLimitedError` if the address or the token sends too many requests."""

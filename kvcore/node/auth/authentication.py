@@ -3,16 +3,17 @@
 import logging
 import traceback
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from kvcore.backends.authenticator import Authenticator
+from kvcore.backends.authenticator import Authenticator, Grant, InvalidGrantError
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.registry import PluginRegistry
 from kvcore.system.environment import is_loopback
+from kvcore.system.places import locate
 
 logger = logging.getLogger(__name__)
 
@@ -34,8 +35,8 @@ async def open_authenticator(
         yield build_token_authenticator(resolved, on_error=on_error)
         return
 
-    async with plugins.choose("auth", mode).open(resolved.authentication, on_error) as authenticator:
-        yield authenticator
+    async with AsyncExitStack() as stack:
+        yield await plugins.open(stack, "auth", mode, resolved.authentication, on_error)
 
 
 def build_token_authenticator(
@@ -65,11 +66,18 @@ def build_token_authenticator(
     return None
 
 
-def report_authenticator_bug(error: Exception) -> UnavailableError:
+def check_grant(result: object) -> None:
+    """Raise TypeError unless the result of an authenticator is a `Grant` or None. `False` must not count as valid."""
+    if result is not None and not isinstance(result, Grant):
+        raise InvalidGrantError(f"`authenticate` must return a Grant or None, not {type(result).__name__}")
+
+
+def report_authenticator_bug(authenticator: Authenticator, error: Exception) -> UnavailableError:
     """Log an exception that the contract of authenticators does not allow, and return the error for the client."""
-    # The message of the error is not logged, because it may contain the token.
+    # The message of another error is not logged, because it may contain the token.
+    reason = f"TypeError: {error}" if isinstance(error, InvalidGrantError) else type(error).__name__
     stack = "".join(traceback.format_tb(error.__traceback__))
-    logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)
+    logger.error("the authenticator%s failed with %s\n%s", locate(authenticator.authenticate), reason, stack)
     return UnavailableError("tokens cannot be checked now", outcome="not-applied")
 
 

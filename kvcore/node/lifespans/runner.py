@@ -27,6 +27,7 @@ from kvcore.node.lifespans.follower import Follower
 from kvcore.node.metrics.families import Metrics
 from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
+from kvcore.system.places import describe_error
 from kvcore.system.secret import redact
 
 logger = logging.getLogger(__name__)
@@ -233,7 +234,7 @@ class Lifespan(Collector):
         # Anybody may read /health, so the message of the error goes only to the log.
         self._failures[key] = f"{subject} failed with {type(error).__name__}, see the log"
         traceback = None if isinstance(error, KvcoreError) else error
-        logger.error("the plugin %r: %s failed: %r", self.plugin, subject, error, exc_info=traceback)
+        logger.error("the plugin %r: %s failed: %s", self.plugin, subject, describe_error(error), exc_info=traceback)
         if not isinstance(error, UnavailableError):
             self._metrics.task_crashes.labels(f"plugin {self.plugin}").inc()
 
@@ -280,7 +281,7 @@ async def run_lifespans(
             if isinstance(error, SettingsError):
                 raise SettingsError(f"the plugin {lifespan.plugin!r}: {error}") from error
             if error is not None:
-                message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {type(error).__name__}: {error}"
+                message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {describe_error(error)}"
                 raise PluginError(redact(message)) from error
 
         yield lifespans

@@ -16,6 +16,7 @@ from typing import Final
 from kvcore.backends.authenticator import SYSTEM_PREFIX
 from kvcore.backends.hook_arguments import PLUGIN_CALLER, ProposedWrite
 from kvcore.errors import RefusedByPluginError
+from kvcore.system.places import locate
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,8 @@ class WriteChecks:
                 # A broken check may crash at every write, so log only now and then.
                 if time.monotonic() >= self._logged_at.get(plugin, -math.inf) + _LOG_INTERVAL_S:
                     self._logged_at[plugin] = time.monotonic()
-                    logger.exception("the plugin %r crashed in kvcore_check_write, so the write was refused", plugin)
+                    message = "the plugin %r crashed in kvcore_check_write%s, so the write was refused"
+                    logger.exception(message, plugin, locate(check))
                 return RefusedByPluginError(
                     f"the plugin {plugin!r} crashed while it checked this write: see the node's log"
                 )

@@ -46,6 +46,9 @@ class BadgePlugin(FakePlugin):
         yield self
         self.opened_with = ""
 
+    async def authenticate(self, token: str) -> None:
+        """Refuse every token."""
+
     @hookimpl
     def kvcore_authenticators(self) -> Iterable[AuthenticatorFactory]:
         return [AuthenticatorFactory(name=self.name, settings=FakeSettings, open=self._open)]

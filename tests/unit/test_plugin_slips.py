@@ -1,0 +1,172 @@
+"""A slip in a plugin is reported with its file and line, and switches off no protection."""
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from importlib.metadata import EntryPoint
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+
+from kvcore.asgi import Application
+from kvcore.backends.wrapper import find_unreadable
+from kvcore.config import resolve_mapping
+from kvcore.http.app import build_app
+from kvcore.http.server.gateway import NodeGateway
+from kvcore.model import Entry
+from kvcore.node.runtime import open_node
+from kvcore.plugin import AuthenticatorFactory, Grant, KvcoreError, StoreWrapper, UnavailableError, hookimpl
+from kvcore.registry import GROUP, load_plugins
+from kvcore.testing.samples import version
+from kvcore_store_memory import MemoryStore
+from tests.support.fake_plugins import FakeSettings
+
+HEAD = """\
+import contextlib, json, msgspec
+from litestar import get
+from kvcore.plugin import *
+class Settings(msgspec.Struct): ...
+"""
+FACTORY = """
+@hookimpl
+def kvcore_authenticators():
+    return [AuthenticatorFactory(name="slip", settings=Settings, open=open_slip)]
+"""
+BUGS = {
+    "import": "URL = {}['url']  # here",
+    "syntax": "def (  # here",
+    "library": "def parse():\n    json.loads('')  # here\nparse()",
+    "hook": "@hookimpl\ndef kvcore_routes():\n    return 1 / 0  # here",
+    "result": "@hookimpl  # here\ndef kvcore_routes():\n    return 1",
+    "name": "@hookimpl  # here\ndef kvcore_rotues(): ...",
+    "argument": "@hookimpl  # here\ndef kvcore_routes(setings): ...",
+    "async": "@hookimpl  # here\nasync def kvcore_lifespan(): yield",
+    "annotation": "class Bad(msgspec.Struct):\n    a: list['Missing']\n@hookimpl  # here\ndef kvcore_settings(): return Bad",
+    "route": "@get('/a')  # here\nasync def a(untyped) -> str: ...\n@hookimpl\ndef kvcore_routes(): return [a]",
+    "lifespan": "@hookimpl\n@contextlib.asynccontextmanager\nasync def kvcore_lifespan():\n    raise RequestError('a')  # here\n    yield",
+}
+UNPROTECTED = {
+    "no authenticator": "@contextlib.asynccontextmanager  # here\nasync def open_slip(*_):\n    yield" + FACTORY,
+    "no context manager": "def open_slip(*_): ...  # here" + FACTORY,
+    "no decorator": "def kvcore_check_write(): ...  # here",
+}
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    """Use real time."""
+    return "asyncio"
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Provide a function that starts and stops a node with a plugin of this source."""
+
+    async def run(source: str) -> None:
+        (tmp_path / "slip.py").write_text(HEAD + source)
+        monkeypatch.syspath_prepend(tmp_path)
+        modules = {"slip": "slip", "store": "kvcore_store_memory"}
+        plugins = load_plugins(EntryPoint(name, module, GROUP) for name, module in modules.items())
+
+        settings = {"store": "memory", "cache": "none", "auth": {"mode": "slip" if FACTORY in source else "none"}}
+        async with Application(resolve_mapping(plugins, settings), plugins).lifespan():
+            pass
+
+    yield run
+    sys.modules.pop("slip", None)
+
+
+def find_place(source: str) -> str:
+    """Return a pattern for the marked line of a plugin."""
+    line = (HEAD + source).partition("# here")[0].count("\n") + 1
+    return rf"slip\.py:{line}\b"
+
+
+@pytest.mark.parametrize("source", BUGS.values(), ids=BUGS)
+async def test_a_bug_is_reported_with_its_place(start: Any, source: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The place is in the error if the node stops, and in the log if it goes on."""
+    try:
+        await start(source)
+        report = caplog.text
+    except KvcoreError as error:
+        report = str(error)
+    assert re.search(find_place(source), report), report
+
+
+@pytest.mark.parametrize("source", UNPROTECTED.values(), ids=UNPROTECTED)
+async def test_a_node_does_not_start_without_a_protection(start: Any, source: str) -> None:
+    """It would serve everybody, or take every write."""
+    with pytest.raises(KvcoreError, match=find_place(source)):
+        await start(source)
+
+
+@pytest.mark.parametrize("hook", ["kvcore_check_write", "kvcore_wrap_store"])
+async def test_a_protection_that_is_off_is_logged(start: Any, hook: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The contract allows None, but the author may have forgotten `return`."""
+    source = f"@hookimpl  # here\ndef {hook}(): ..."
+    await start(source)
+    assert re.search(f"returned None from {hook}.*{find_place(source)}", caplog.text)
+
+
+@pytest.mark.parametrize("scopes", [["read"], ("read", "openid"), {"read"}, {"read": True}, {"read": 1}.keys()])
+def test_any_collection_of_scopes_works(scopes: Any) -> None:
+    """Scopes that kvcore does not know have no effect."""
+    Grant("app", scopes).check("read", "a")
+
+
+WRONG: Any = Grant
+RESULTS: dict[str, Callable[[], object]] = {
+    "scopes text": lambda: WRONG("guest", "wiki-admin forum:write"),
+    "scopes dict": lambda: WRONG("guest", {"write": False}),
+    "scopes iterator": lambda: WRONG("guest", iter(["write"])),
+    "prefixes text": lambda: WRONG("guest", {"write"}, ""),
+    "name number": lambda: WRONG(7, {"write"}),
+    "Grant or None": lambda: False,
+}
+
+
+@pytest.mark.parametrize("slip", RESULTS)
+async def test_a_wrong_grant_allows_nothing(slip: str, caplog: pytest.LogCaptureFixture) -> None:
+    """That holds over HTTP and on the ports of plugins, and the log names the member."""
+
+    async def authenticate(_: str) -> object:
+        return RESULTS[slip]()
+
+    opened: Any = nullcontext(SimpleNamespace(authenticate=authenticate))
+    factory = AuthenticatorFactory(name="slip", settings=FakeSettings, open=lambda *_: opened)
+    plugins = load_plugins(extra=[("slip", SimpleNamespace(kvcore_authenticators=hookimpl(lambda: [factory])))])
+
+    async with open_node(resolve_mapping(plugins, {"profile": "memory", "auth": {"mode": "slip"}}), plugins) as node:
+        app = build_app(node, plugins)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+            assert (await client.put("/kv/a", content=b"1")).status_code == 503
+        with pytest.raises(UnavailableError):
+            await NodeGateway(node, app).authenticate("token")
+
+    assert re.search(rf"test_plugin_slips\.py:\d+\) failed with TypeError: .*{slip.split()[0]}", caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("method", "media_type"), [("decode", "@Slip:1 text/plain"), ("check_unencoded", "text/plain")]
+)
+@pytest.mark.parametrize("result", [False, "text"])
+def test_a_wrong_result_of_a_wrapper_is_no_value(
+    method: str, media_type: str, result: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The value is unreadable, and the log says so once."""
+    wrapper = type("Slip", (StoreWrapper,), {method: lambda *_: result})(MemoryStore())
+    for _ in range(2):
+        assert find_unreadable("a", wrapper.decode_entry("a", Entry(version(1), b"1", media_type)))
+    assert len(caplog.records) == 1
+
+
+def test_a_wrapper_that_forgets_its_result_deletes_and_stores_nothing() -> None:
+    """None from `decode` would look like a deleted key."""
+    wrapper = type("Slip", (StoreWrapper,), {"encode": lambda *_: "text", "decode": lambda *_: None})(MemoryStore())
+    assert find_unreadable("a", wrapper.decode_entry("a", Entry(version(1), b"1", "@Slip:1 text/plain")))
+    with pytest.raises(TypeError, match=r"test_plugin_slips\.py:\d+\) must return bytes"):
+        wrapper.encode_entry("a", Entry(version(1), b"1"))
