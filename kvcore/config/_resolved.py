@@ -1,5 +1,6 @@
 """The result: the settings of the core and of the chosen plugins."""
 
+import logging
 from collections.abc import Iterator
 from typing import Any
 
@@ -7,11 +8,14 @@ import msgspec
 
 from kvcore.backends.factory import Kind
 from kvcore.config._schema import SettingPath
+from kvcore.config._values import build_record
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, AuthSettings, Settings
 from kvcore.errors import SettingsError
 from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import HIDDEN, as_secret, redact_all
 from kvcore.wire.decoding import convert
+
+logger = logging.getLogger(__name__)
 
 Tree = dict[str, Any]
 
@@ -66,6 +70,11 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         PluginError: a chosen plugin is not installed.
     """
     settings = convert(_extract_core(tree), Settings, dec_hook=as_secret)
+    if settings.auth.mode is None:
+        _warn_of_unused_tables(tree, "auth", "mode")
+    if settings.tracing.exporter is None:
+        _warn_of_unused_tables(tree, "tracing", "exporter")
+
     return ResolvedSettings(
         settings,
         _backends(plugins, tree, settings),
@@ -74,6 +83,14 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         _tracing(plugins, tree, settings.tracing.exporter),
         _plugin_tables(plugins, tree),
     )
+
+
+def _warn_of_unused_tables(tree: Tree, section: str, choice: str) -> None:
+    for name, member in tree.get(section, {}).items():
+        if isinstance(member, dict) and member:
+            logger.warning(
+                "ignoring the table [%s.%s]: to use it, set %s.%s = %r", section, name, section, choice, name
+            )
 
 
 def _flatten(path: SettingPath, table: msgspec.Struct) -> Iterator[tuple[SettingPath, Any]]:
@@ -137,12 +154,6 @@ def _plugin_tables(plugins: PluginRegistry, tree: Tree) -> dict[str, msgspec.Str
     }
 
 
-def _convert_plugin_settings(
-    tree: Tree, table: str, name: str, struct: type[msgspec.Struct], reason: str
-) -> msgspec.Struct:
+def _convert_plugin_settings(tree: Tree, table: str, name: str, struct: type[msgspec.Struct], reason: str) -> Any:
     """Return the settings in a plugin's table. `reason` says who needs them."""
-    try:
-        return convert(tree.get(table, {}).get(name, {}), struct, dec_hook=as_secret)
-    except msgspec.ValidationError as error:
-        advice = f"; set it, {reason}" if "missing required field" in str(error) else ""
-        raise SettingsError(f"{table}.{name}: {error}{advice}") from None
+    return build_record(struct, tree.get(table, {}).get(name, {}), (table, name), advice=f"; set it, {reason}")

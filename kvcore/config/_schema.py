@@ -1,21 +1,39 @@
 """All settings that exist, as a tree of tables with msgspec fields as leaves."""
 
-from collections.abc import Mapping
+from collections.abc import Sequence
+from dataclasses import is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    NotRequired,
+    Required,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 import msgspec
-from msgspec import Meta
+from msgspec import NODEFAULT, Meta
+from msgspec.structs import FieldInfo
 
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, Settings
 from kvcore.registry import PluginRegistry
+from kvcore.system.places import describe_error
 from kvcore.system.secret import Secret
+from kvcore.wire.decoding import msgpack_decoder
 
 SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
-_FILE_SUFFIX: Final = "_file"
-_list_fields = cache(msgspec.structs.fields)  # each call evaluates all annotations
+FILE_SUFFIX: Final = "_file"
+
+
+class SecretFileInfo(FieldInfo):
+    """A setting such as `password_file`, which names the file with the value of the secret `password`."""
 
 
 class SettingDescription(msgspec.Struct, frozen=True):
@@ -35,12 +53,16 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
     """Return all settings in the order of the documentation."""
     settings: list[SettingDescription] = []
 
-    def walk(path: SettingPath, node: Any) -> None:
+    def walk(path: SettingPath, node: Any, outer_default: Any = NODEFAULT) -> None:
         if isinstance(node, dict):
             for name, child in node.items():
-                walk((*path, name), child)
+                walk((*path, name), child, outer_default)
+            return
+
+        default = get_default(node, outer_default)
+        if is_struct(node.type):
+            walk(path, build_table(node.type), default)
         else:
-            default = node.default if node.default_factory is msgspec.NODEFAULT else node.default_factory()
             settings.append(
                 SettingDescription(".".join(path), node.type, default, _description(node.type), _agreement(node.type))
             )
@@ -51,7 +73,9 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
 
 def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
     """Return the tree of all settings. A factory with unusable settings is reported and removed from `plugins`."""
-    tree = _table(Settings)
+    tree: dict[str, Any] = {
+        field.name: build_table(field.type) if is_struct(field.type) else field for field in list_fields(Settings)
+    }
     built_in = {("cache", NO_CACHE), ("queue", NO_QUEUE), ("auth", AUTH_NONE), ("auth", AUTH_TOKENS)}
     for section, factories in plugins.factories.items():
         for name, factory in sorted(factories.items()):
@@ -59,81 +83,89 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
                 plugins.reject_factory(section, name, f"the name {name!r} is reserved in [{section}]")
                 continue
             try:
-                tree[section][name] = _table(factory.settings)
+                msgpack_decoder(factory.settings)  # raises for an unusable type, at any depth
+                tree[section][name] = build_table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
-                plugins.reject_factory(section, name, f"the settings class of {name!r} is invalid: {error}")
+                plugins.reject_factory(
+                    section, name, f"the settings class of {name!r} is invalid: {describe_error(error)}"
+                )
 
-    tree["plugins"] = {name: _table(struct) for name, struct in sorted(plugins.settings_classes.items())}
+    tree["plugins"] = {name: build_table(struct) for name, struct in sorted(plugins.settings_classes.items())}
     return tree
 
 
-def get_member(node: Any, name: str) -> Any:
-    """Return the table or field called `name` in a node of the schema, or None.
+def build_table(record: Any) -> dict[str, FieldInfo]:
+    """Return the fields of a record by name. Each secret gets a second field, such as `password_file`."""
+    fields = list_fields(record)
+    names = {field.name for field in fields}
 
-    A node is either a table, which is a dict, or a field. A field has members if its type is a Struct or a mapping.
-    """
-    if isinstance(node, dict):
-        return node.get(name)
+    table = {}
+    for field in fields:
+        table[field.name] = field
 
-    for option in _get_options(node.type):
-        if _is_struct(option):
-            return _table(option).get(name)
-
-        is_mapping = option is Any or option is dict or get_origin(option) in (dict, Mapping)
-        if is_mapping:
-            # A mapping accepts any name, so make up a field with the type of its values: int for dict[str, int].
-            type_arguments = get_args(option)
-            item_type = type_arguments[-1] if type_arguments else Any
-            # In a mapping of secrets, a name such as `token_file` holds the path of a file, which is no secret.
-            if name.endswith(_FILE_SUFFIX) and allows_type(Secret, item_type):
-                item_type = str
-            return msgspec.structs.FieldInfo(name, name, item_type)
-    return None
-
-
-def get_secret_path(schema: dict[str, Any], path: SettingPath) -> SettingPath | None:
-    """Return the path of the secret that a setting such as `password_file` belongs to, or None."""
-    *table_path, setting = path
-    node: Any = schema
-    for name in table_path:
-        node = get_member(node, name)
-
-    if not setting.endswith(_FILE_SUFFIX):
-        return None
-
-    secret = setting.removesuffix(_FILE_SUFFIX)
-    field = get_member(node, secret)
-    is_secret = isinstance(field, msgspec.structs.FieldInfo) and allows_type(Secret, field.type)
-    return (*table_path, secret) if is_secret else None
-
-
-def allows_type(target: type, type_: Any) -> bool:
-    """Return True if `type_` is `target`, or a union that contains it."""
-    return any(option is target for option in _get_options(type_))
-
-
-def _get_options(type_: Any) -> list[Any]:
-    """Return the members of a union without their annotations, or the type alone."""
-    if get_origin(type_) not in (Annotated, Union, UnionType):
-        return [type_]
-    return [option for argument in get_args(type_) for option in _get_options(argument)]
-
-
-def _is_struct(type_: Any) -> bool:
-    return isinstance(type_, type) and issubclass(type_, msgspec.Struct)
-
-
-def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
-    """Return the fields of a Struct as a tree. Each secret gets a second field, such as `password_file`."""
-    table: dict[str, Any] = {}
-    for field in _list_fields(struct):
-        table[field.name] = _table(field.type) if _is_struct(field.type) else field
-
-        if allows_type(Secret, field.type):
-            name = field.name + _FILE_SUFFIX
+        name = field.name + FILE_SUFFIX
+        if allows_type(Secret, field.type) and name not in names:
             annotation = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]
-            table[name] = msgspec.structs.FieldInfo(name, name, annotation, default=None)
+            table[name] = SecretFileInfo(name, field.encode_name + FILE_SUFFIX, annotation, default=None)
     return table
+
+
+@cache  # each call evaluates all annotations
+def list_fields(record: Any) -> Sequence[FieldInfo]:
+    """Return the fields of a record. Only those of a Struct have their defaults."""
+    if is_struct(record):
+        return msgspec.structs.fields(record)
+
+    hints = get_type_hints(get_class(record), include_extras=True)
+    return [
+        FieldInfo(name, name, get_args(hint)[0] if get_origin(hint) in (NotRequired, Required) else hint)
+        for name, hint in hints.items()
+    ]
+
+
+def get_default(field: FieldInfo, outer_default: Any) -> Any:
+    """Return a field's default, or `NODEFAULT`. A default of its whole table, such as `Server(port=587)`, wins."""
+    if is_record(type(outer_default)) and hasattr(outer_default, field.name):
+        return getattr(outer_default, field.name)
+    return field.default if field.default_factory is NODEFAULT else field.default_factory()
+
+
+def allows_type(target: object, type_: Any) -> bool:
+    """Return True if `type_` is `target`, or a union that contains it."""
+    return any(option is target for option in get_options(type_))
+
+
+def get_options(type_: Any) -> list[Any]:
+    """Return the members of a union, or the type alone, without annotations and aliases."""
+    if get_origin(type_) in (Union, UnionType):
+        return [option for argument in get_args(type_) for option in get_options(argument)]
+    if get_origin(type_) in (Annotated, Final):
+        return get_options(get_args(type_)[0])
+
+    aliased = getattr(type_, "__supertype__", None) or getattr(type_, "__value__", None)  # NewType, or `type X = …`
+    return get_options(aliased) if aliased else [type_]
+
+
+def get_class(type_: Any) -> Any:
+    """Return a type without its parameters, such as `list` for `list[int]`."""
+    return get_origin(type_) or type_
+
+
+def is_subclass(type_: Any, base: Any) -> bool:
+    """Return True if a type, which may have parameters, is a subclass of `base`."""
+    return isinstance(get_class(type_), type) and issubclass(get_class(type_), base)
+
+
+def is_struct(type_: Any) -> bool:
+    """Return True for a Struct."""
+    return is_subclass(type_, msgspec.Struct)
+
+
+def is_record(type_: Any) -> bool:
+    """Return True for a Struct, a dataclass, a TypedDict, a NamedTuple or a class of attrs."""
+    class_ = get_class(type_)
+    has_marker = hasattr(class_, "_fields") or hasattr(class_, "__attrs_attrs__")
+    return is_struct(class_) or is_dataclass(class_) or is_typeddict(class_) or has_marker
 
 
 def _agreement(type_: Any) -> str:

@@ -24,7 +24,8 @@ def merge_layers(
     """
     values: dict[SettingPath, SourcedValue] = {}
     for layer in layers:
-        values |= layer
+        # The order counts too, because a value for a whole table replaces the members that come before it.
+        values = {path: value for path, value in values.items() if path not in layer} | dict(layer)
         for kind in KINDS:
             # Paths are tuples. So ("store",) is the shorthand `store = "URL"`, which stands for ("store", "backend")
             # and the URL of that backend.

@@ -2,17 +2,35 @@
 
 import difflib
 import logging
-from collections.abc import Container, Iterable, Mapping
-from typing import Any, Final, get_args
+from collections.abc import Collection, Container, Iterable, Mapping
+from contextlib import suppress
+from itertools import chain, count
+from pathlib import PurePath
+from typing import Any, Final, get_args, is_typeddict
 
 import msgspec
+from msgspec.structs import FieldInfo
 
 from kvcore.config._layers import SourcedValue, leaves
-from kvcore.config._schema import SettingPath, allows_type, get_member, get_secret_path
+from kvcore.config._schema import (
+    FILE_SUFFIX,
+    SecretFileInfo,
+    SettingPath,
+    allows_type,
+    build_table,
+    get_class,
+    get_default,
+    get_options,
+    is_record,
+    is_struct,
+    is_subclass,
+    list_fields,
+)
 from kvcore.config._secret_files import FileSecret
-from kvcore.errors import PluginError, SettingsError
+from kvcore.errors import KvcoreError, PluginError, SettingsError
 from kvcore.registry import PluginRegistry
 from kvcore.system.environment import get_variable_name
+from kvcore.system.places import describe_error
 from kvcore.system.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
 from kvcore.wire.decoding import convert, json_decoder
 
@@ -20,6 +38,11 @@ logger = logging.getLogger(__name__)
 
 _FORMER_SETTINGS: Final = {("http", "min_bytes_per_s"): 1024, ("store", "in_flight"): 2}
 """Settings of earlier releases that are now constants, with their values."""
+_CORE_DEPTH: Final = 2
+"""The paths of the core's settings have at most two names, as in `http.port`. Longer paths belong to plugins."""
+
+_Given = SourcedValue | dict[str, Any]
+"""What the user has given for a path: a value, or a table with a `_Given` for each member."""
 
 
 def drop_unknown_plugin_tables(
@@ -71,115 +94,271 @@ def convert_values(
     Raises:
         SettingsError: a value is wrong. The message names the setting and the source.
     """
-    tree: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    for input_path, value in values.items():
-        path = input_path
-        content = _convert(schema, input_path, value)
-        source = value.source
+    given: dict[str, Any] = {}
+    for path, value in values.items():
+        _put(given, path, value)
 
-        # A setting such as `password_file` becomes the setting `password`, with a secret that reads that file.
-        secret_path = get_secret_path(schema, input_path)
-        if secret_path is not None:
-            if secret_path in values:
+    converter = _Converter(schema)
+    return converter.convert_members(schema, given, ()), converter.sources
+
+
+def build_record(record: Any, members: dict[str, Any], path: SettingPath, default: Any = None, advice: str = "") -> Any:
+    """Return a Struct or another record with converted `members`. Its other members are those of `default`.
+
+    Raises:
+        SettingsError: the class refuses the values, or a required member is missing. Then `advice` ends the message.
+    """
+    class_ = get_class(record)
+    if class_ in type(default).__mro__:  # `isinstance` refuses a TypedDict
+        class_ = type(default)
+        members = {field.name: getattr(default, field.name) for field in list_fields(class_)} | members
+
+    if is_struct(class_):
+        for field in list_fields(class_):
+            if field.required and field.name not in members:
+                raise SettingsError(f"{_join(path)}: Object missing required field `{field.name}`{advice}")
+
+    try:
+        return convert(members, record, dec_hook=_build_custom) if is_typeddict(class_) else class_(**members)
+    except KvcoreError:
+        raise
+    except (ValueError, msgspec.ValidationError) as error:
+        raise SettingsError(redact(f"{_join(path)}: {error}")) from None
+    except Exception as error:  # noqa: BLE001 - a plugin's `__post_init__` can raise anything
+        raise SettingsError(redact(f"{_join(path)}: {describe_error(error)}")) from None
+
+
+class _Converter:
+    """Walks through what the user has given, at every depth, and leaves only single values to msgspec.
+
+    msgspec alone would drop unknown members, and the defaults of a nested table, and it does not know `password_file`.
+    """
+
+    def __init__(self, schema: dict[str, Any]) -> None:
+        self.sources: dict[str, str] = {}
+        self._schema = schema
+
+    def convert_members(
+        self, table: Mapping[str, Any], given: dict[str, _Given], path: SettingPath, default: Any = None
+    ) -> dict[str, Any]:
+        """Return the members of a table by their names in Python. `table` is a part of the schema."""
+        members: dict[str, Any] = {}
+        given_names: dict[str, str] = {}
+        for given_name, value in given.items():
+            name = self._find_member(table, (*path, given_name), value)
+            member = table[name]
+            source = _get_source(value)
+
+            if isinstance(member, dict):
+                content = self.convert_members(member, _require_table(member, value, (*path, name)), (*path, name))
+            else:
+                content = self._convert(member.type, value, (*path, name), get_default(member, default))
+
+            # A setting such as `password_file` becomes the setting `password`, with a secret that reads that file.
+            if isinstance(member, SecretFileInfo):
+                if content is None:
+                    continue
+                source = f"{content}, by {source}"
+                content = FileSecret(_join((*path, name)), content, _get_source(value))
+                name = name.removesuffix(FILE_SUFFIX)
+
+            earlier_name = given_names.setdefault(name, given_name)
+            if earlier_name != given_name:
                 raise SettingsError(
-                    f"{'.'.join(secret_path)}: this and {input_path[-1]} are both set; set one of them"
-                    f" (from {values[secret_path].source} and {source})"
+                    f"{_join((*path, name))}: {earlier_name} and {given_name} are both set; set one of them"
+                    f" (from {_get_source(given[earlier_name])} and {_get_source(value)})"
                 )
 
-            file = content
-            path = secret_path
-            content = FileSecret(".".join(input_path), file, source)
-            source = f"{file}, by {source}"
+            register_secrets(content)
+            members[name] = content
+            self.sources[_join((*path, name))] = source
 
-        register_secrets(content)
-        if content != {} or path[0] == "plugins":  # in [plugins], an empty table enables a plugin or is a value
-            _put(tree, path, content)
-        sources[".".join(_get_setting_path(schema, path))] = source
+        return members
 
-    return tree, sources
+    def _find_member(self, table: Mapping[str, Any], path: SettingPath, value: _Given) -> str:
+        """Return the name in Python of the member that a path ends with. A renamed field has both of its names."""
+        name = path[-1]
+        matches = [key for key, member in table.items() if name in (key, getattr(member, "encode_name", key))]
+        if len(matches) == 1:
+            return matches[0]
+
+        if matches:
+            reason = f"this name can mean {' or '.join(matches)}"
+        else:
+            reason = f"this setting does not exist; {_suggest_setting(self._schema, path, table)}"
+        raise SettingsError(f"{_join(path)}: {reason} (from {_get_source(value)})")
+
+    def _convert(self, type_: Any, given: _Given, path: SettingPath, default: Any = None) -> Any:
+        """Return a value in the type of its setting."""
+        options = get_options(type_) if len(path) > _CORE_DEPTH else []
+        records = [option for option in options if is_record(option)]
+        collections = [option for option in options if option is Any or is_subclass(option, Collection)]
+        mappings = [option for option in collections if option is Any or is_subclass(option, Mapping)]
+        lists = [option for option in collections if get_args(option) and option not in mappings]
+
+        source = _get_source(given)
+        parts = given if isinstance(given, dict) or (_takes_text(type_) and given.text) else _unfold(given)
+
+        if isinstance(parts, dict) and records:
+            record = _choose_record(records, parts, path, source, default)
+            return build_record(record, self.convert_members(build_table(record), parts, path, default), path, default)
+
+        if isinstance(parts, dict) and mappings:
+            members = self.convert_members(_build_mapping_table(mappings[0], parts), parts, path)
+            return _convert_single(type_, SourcedValue(members, source), path, strict=False)  # the keys are text
+
+        if isinstance(parts, list) and lists and any(isinstance(part.raw, dict | list) for part in parts):
+            item_types = [argument for argument in get_args(lists[0]) if argument is not ...]
+            items = [
+                self._convert(item_types[index % len(item_types)], part, (*path, str(index)))
+                for index, part in enumerate(parts)
+            ]
+            return _convert_single(type_, SourcedValue(items, source), path)
+
+        if isinstance(given, dict):  # it has members, but its type has none
+            return self.convert_members({}, given, path)
+
+        content = _convert_single(type_, given, path, strict=not given.text)
+        if isinstance(parts, list) and is_record(type(content)):
+            return self._convert(type_, _name_items(type(content), parts), path, default) if parts else content
+        return content
 
 
-def _get_setting_path(schema: dict[str, Any], path: SettingPath) -> SettingPath:
-    """Return the path of the setting that a value belongs to. A dict is one setting, however many members it has."""
-    node: Any = schema
-    for depth, name in enumerate(path):
-        if not isinstance(node, dict):
-            return path[:depth]
-        node = node[name]
-    return path
-
-
-def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> Any:
-    """Return a value in the type of its setting. Raise `SettingsError` for an unknown setting or a wrong value."""
-    node: Any = schema
-    for depth, name in enumerate(path):
-        member = get_member(node, name)
-        if member is None:
-            hint = _suggest_setting(schema, path, path[depth], node if isinstance(node, dict) else {})
-            raise SettingsError(
-                f"{'.'.join(path[: depth + 1])}: this setting does not exist; {hint} (from {value.source})"
-            )
-        node = member
-
-    dotted = ".".join(path)
-    if isinstance(node, dict):
-        if value.raw == {}:
-            return {}
-        # Do not repeat the value: it may have secrets.
-        raise SettingsError(f"{dotted}: this is a table; set {_format_settings(node)} in it (from {value.source})")
-
-    is_secret = allows_type(Secret, node.type)
-    if not _may_contain_secret(node.type) and _is_misplaced_password(path, value):
+def _convert_single(type_: Any, value: SourcedValue, path: SettingPath, *, strict: bool = True) -> Any:
+    """Let msgspec convert a value. Without `strict`, the text "80" may become 80."""
+    if not _may_contain_secret(type_) and _is_misplaced_password(path, value):
         raise SettingsError(
-            f"{dotted}: this setting must not contain a password; give the URL of a server with --store, --cache or --queue,"
-            f" or in the setting `url` of its backend (from {value.source})"
+            f"{_join(path)}: this setting must not contain a password; give the URL of a server with --store, --cache or"
+            f" --queue, or in the setting `url` of its backend (from {value.source})"
         )
 
-    # `value.text` is True for a string from the environment or a flag, which must be parsed: "80" may become 80. A
-    # value from TOML must already have the right type.
-    raw = value.raw.strip() if value.text and not is_secret else value.raw
+    # Spaces can be a part of a secret, or of a plugin's text, such as a separator.
+    is_plugin_text = path[0] == "plugins" and (_takes_text(type_) or allows_type(Any, type_))
+    keeps_spaces = is_plugin_text or allows_type(Secret, type_)
+    raw = value.raw.strip() if value.text and not keeps_spaces else value.raw
     try:
-        # A string setting is never read as JSON, because it may begin with a bracket, as an IPv6 address does.
-        is_json = value.text and not allows_type(str, node.type) and not is_secret and raw[:1] in ("[", "{")
-        if is_json:
-            return json_decoder(node.type, dec_hook=as_secret).decode(raw)
-        return convert(raw, node.type, strict=not value.text, dec_hook=as_secret)
+        if _is_json(value) and not _takes_text(type_):
+            return json_decoder(type_, dec_hook=_build_custom).decode(raw)
+        return convert(raw, type_, strict=strict, dec_hook=_build_custom)
     except msgspec.MsgspecError as error:
-        if _may_contain_secret(node.type):
+        if _may_contain_secret(type_):
             display = HIDDEN
             reason = format_without_value(error)
         else:
-            display = repr(value.raw)
-            reason = str(error)
+            display = redact(repr(value.raw))
+            reason = redact(str(error))
 
         hint = """; a list is written as JSON: '["a", "b"]'""" if "`array`" in str(error) and value.text else ""
-        raise SettingsError(f"{dotted}: {reason}; got {display} (from {value.source}){hint}") from None
+        raise SettingsError(f"{_join(path)}: {reason}; got {display} (from {value.source}){hint}") from None
+
+
+def _build_custom(type_: Any, value: Any) -> Any:
+    """Return a value of a type that msgspec does not know. This is its `dec_hook`."""
+    if type_ is Secret:
+        return as_secret(type_, value)
+    if not is_subclass(type_, PurePath):
+        raise TypeError(f"a setting cannot have the type {type_.__name__}, so the plugin must declare another type")
+    if not isinstance(value, str | PurePath):
+        raise TypeError("Expected `str`")
+    return type_(value)
+
+
+def _takes_text(type_: Any) -> bool:
+    """Return True if text is never read as JSON. Text may begin with a bracket, as an IPv6 address does."""
+    return any(option in (str, Secret) or is_subclass(option, PurePath) for option in get_options(type_))
+
+
+def _is_json(value: SourcedValue) -> bool:
+    return value.text and value.raw.lstrip()[:1] in ("[", "{")
+
+
+def _unfold(value: SourcedValue) -> _Given | list[SourcedValue]:
+    """Return the members of a table or the items of a list, also from JSON. Return any other value as it is."""
+    raw = value.raw
+    if _is_json(value):
+        with suppress(msgspec.DecodeError):  # `_convert_single` reports it
+            raw = json_decoder().decode(raw)
+        register_secrets(raw)
+
+    if isinstance(raw, dict):
+        return {name: SourcedValue(member, value.source) for name, member in raw.items()}
+    return [SourcedValue(item, value.source) for item in raw] if isinstance(raw, list | tuple) else value
+
+
+def _require_table(table: dict[str, Any], given: _Given, path: SettingPath) -> dict[str, _Given]:
+    if isinstance(given, dict):
+        return given
+    if given.raw == {}:
+        return {}
+    # Do not repeat the value: it may have secrets.
+    raise SettingsError(f"{_join(path)}: this is a table; set {_format_settings(table)} in it (from {given.source})")
+
+
+def _build_mapping_table(mapping: Any, names: Iterable[str]) -> dict[str, FieldInfo]:
+    """Make up a field for each name, because a mapping accepts any. For dict[str, int], each has the type int."""
+    *_, item_type = Any, *get_args(mapping)
+    has_secrets = allows_type(Secret, item_type)
+    return {
+        name: SecretFileInfo(name, name, str)
+        if has_secrets and str(name).endswith(FILE_SUFFIX)
+        else FieldInfo(name, name, item_type)
+        for name in names
+    }
+
+
+def _choose_record(records: list[Any], given: dict[str, _Given], path: SettingPath, source: str, default: Any) -> Any:
+    """Return the class of a table. If the classes are Structs with tags, remove the tag from `given`."""
+    tag_field = _get_tag_field(records[0])
+    if tag_field is None:
+        return records[0]
+
+    by_tag = {str(get_class(record).__struct_config__.tag): record for record in records}
+    tag = given.pop(tag_field, None)
+    if tag is None:
+        matches = [record for record in records if len(records) == 1 or isinstance(default, get_class(record))]
+    else:
+        matches = [record for name, record in by_tag.items() if name == str(getattr(tag, "raw", None))]
+
+    if not matches:
+        raise SettingsError(f"{_join((*path, tag_field))}: choose one of {_format_settings(by_tag)} (from {source})")
+    return matches[0]
+
+
+def _get_tag_field(record: Any) -> str | None:
+    return get_class(record).__struct_config__.tag_field if is_struct(record) else None
+
+
+def _name_items(record: Any, items: list[SourcedValue]) -> dict[str, _Given]:
+    """Return the table for a record that is given as a list, as `array_like` allows. Surplus items get a number."""
+    tag_field = _get_tag_field(record)
+    names = ([tag_field] if tag_field else []) + [field.name for field in list_fields(record)]
+    return dict(zip(chain(names, map(str, count(len(names)))), items, strict=False))
 
 
 def _is_misplaced_password(path: SettingPath, value: SourcedValue) -> bool:
     """Return True for a password that a driver would take for a name, and send to DNS or to the log of a server."""
-    is_exempt = path[0] == "auth" or path[-1].endswith(("url", "urls", "endpoint"))
-    return not is_exempt and has_password(value.raw)
+    is_for_driver = path[0] not in ("auth", "plugins") and len(path) <= _CORE_DEPTH + 1
+    return is_for_driver and not path[-1].endswith(("url", "urls", "endpoint")) and has_password(value.raw)
 
 
 def _may_contain_secret(type_: Any) -> bool:
     """Return True if a value of this type may have a secret."""
-    if isinstance(type_, type) and issubclass(type_, msgspec.Struct | Secret):
-        return True
-    return any(map(_may_contain_secret, get_args(type_)))
+    return any(
+        option is Secret or is_record(option) or any(map(_may_contain_secret, get_args(option)))
+        for option in get_options(type_)
+    )
 
 
-def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:
+def _suggest_setting(schema: dict[str, Any], path: SettingPath, table: Mapping[str, Any]) -> str:
     """Return a hint for an unknown setting."""
     if path in _FORMER_SETTINGS:
         return f"remove it, because the value is now always {_FORMER_SETTINGS[path]}"
 
-    candidates = _find_by_suffix("_".join(path), schema)  # for a mistake such as KVCORE_HTTP_PORT
+    candidates = _find_by_suffix("_".join(map(str, path)), schema)  # for a mistake such as KVCORE_HTTP_PORT
     if candidates:
         return f"did you mean {' or '.join(candidates[:3])}?"
 
-    similar = difflib.get_close_matches(name, table, n=1)
+    similar = difflib.get_close_matches(str(path[-1]), table, n=1)
     if similar:
         return f"did you mean {similar[0]!r}?"
     return f"choose one of {_format_settings(table)}"
@@ -198,9 +377,27 @@ def _format_settings(names: Iterable[str]) -> str:
     return ", ".join(sorted(names)) or "nothing"
 
 
-def _put(tree: dict[str, Any], path: SettingPath, value: Any) -> None:
-    for name in path[:-1]:
-        if isinstance(tree.get(name), msgspec.Struct):  # it was given as JSON, and now one member is replaced
-            tree[name] = msgspec.structs.asdict(tree[name])
-        tree = tree.setdefault(name, {})
-    tree[path[-1]] = value
+def _join(path: SettingPath) -> str:
+    return ".".join(map(str, path))  # an application may give a dict with numbers as keys
+
+
+def _get_source(given: _Given) -> str:
+    """Return the source of a value, or of a table's last member."""
+    return _get_source([*given.values()][-1]) if isinstance(given, dict) else given.source
+
+
+def _put(table: dict[str, Any], path: SettingPath, value: SourcedValue) -> None:
+    """Add a value to a tree of what the user has given. It replaces what is there, unless it is an empty table."""
+    for depth, name in enumerate(path[:-1], 1):
+        member = table.setdefault(name, {})
+        if isinstance(member, SourcedValue):  # it was given as a whole, and now one member is replaced
+            table[name] = _unfold(member)
+        if not isinstance(table[name], dict):
+            raise SettingsError(
+                f"{_join(path[:depth])}: this is set both as a whole and by its members; remove one of them"
+                f" (from {member.source} and {value.source})"
+            )
+        table = table[name]
+
+    if value.raw != {} or path[-1] not in table:
+        table[path[-1]] = value

@@ -6,7 +6,7 @@ Arguments and settings pass `register_secrets` on their way in. Messages pass `r
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -25,8 +25,14 @@ _URL_IN_MESSAGE: Final = re.compile(r"://[^\s:/\[]{0,200}:(?=.)|(?:redis|valkey)
 """Matches the part of a URL before its password. The text must end before the last @ of the URL."""
 _UP_TO_AT: Final = re.compile(r"(?<!\S)\S+(?=@)")
 _PASSWORD_ONLY: Final = re.compile(r"(?:redis|valkey)s?://([^:]+)@", re.IGNORECASE)
-_URL_IN_INPUT: Final = re.compile(r"""(?:://?|^|[="'])[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""", re.DOTALL)
-"""Finds the password in a setting or flag. The scheme may be missing, and the password may have any character."""
+_URL_IN_INPUT: Final = re.compile(
+    r"""(?:://?|(?:^|[="'])(?!(?i:acct|mailto|sips?|xmpp):[^:@]*@))[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""",
+    re.DOTALL,
+)
+"""Finds the password in a setting or flag. The scheme may be missing, and the password may have any character.
+
+In an address such as `mailto:ops@example.com`, the word before the colon is no user.
+"""
 _WEB_PATH: Final = re.compile(r"https?://[^/?]+[/?]+(\S+)", re.IGNORECASE)
 """The part of a secret URL that has its token, as in the address of a webhook."""
 _QUERY: Final = re.compile(r"@[^@]*\?\w+=.*", re.DOTALL)
@@ -62,6 +68,9 @@ class Secret:
 
     def __hash__(self) -> int:
         return hash(self._text)
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # Litestar copies a router with all that it holds
 
     def __reduce__(self) -> str | tuple[object, ...]:
         raise TypeError("a secret cannot be pickled")

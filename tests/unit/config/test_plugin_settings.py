@@ -1,14 +1,15 @@
 """The tables in `[plugins]` work like all other settings."""
 
-from __future__ import annotations
-
+from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any, Generic, NotRequired, TypedDict, TypeVar
 
 import msgspec
 import pytest
 
-from kvcore.config import describe, resolve, resolve_mapping
+from kvcore.config import ResolvedSettings, describe, resolve, resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.plugin import Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
@@ -125,3 +126,134 @@ def test_a_command_loads_the_settings_of_its_plugin(tmp_path: Path, monkeypatch:
         load_plugin_settings(HookSettings, file)
     file.write_text('plugins.web_hook.url = "u"')
     assert load_plugin_settings(HookSettings, file).url == "u"
+
+
+T = TypeVar("T")
+
+
+class Hook(msgspec.Struct, frozen=True, rename="camel"):
+    """An item of a list, which does not forbid unknown fields."""
+
+    api_token: Secret | None = None
+    retries: int = 3
+
+    def __post_init__(self) -> None:
+        if self.retries > 9:
+            raise ValueError("too many retries")
+        _ = 1 / self.retries
+
+
+class Pair(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+    """A generic Struct that can be given as a list."""
+
+    first: T
+    second: T
+
+
+@dataclass(frozen=True)
+class Range:
+    """A record that is no Struct."""
+
+    low: int = 0
+    high: int = 0
+
+
+class Labels(TypedDict):
+    """Another such record."""
+
+    team: str
+    zone: NotRequired[int]
+
+
+class Various(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings that the generated Structs lack."""
+
+    hooks: list[Hook] = []
+    hook: Hook = Hook(retries=5)
+    pair: Pair[int] = Pair(1, 2)
+    range: Range = Range(1, 2)
+    labels: Labels | None = None
+    names: dict[int, str] = {}
+    address: IPv4Address | None = None
+    text: str = ""
+    key: Secret | None = None
+    key_file: Path | None = None
+
+
+@pytest.fixture
+def resolve_various(tmp_path: Path) -> Any:
+    """Provide a function that resolves the table of a plugin with `Various`, and variables and flags for it."""
+    plugins = load_plugins(extra=[("various", SimpleNamespace(kvcore_settings=hookimpl(lambda: Various)))])
+    (tmp_path / "token").write_text("from-a-file")
+
+    def run(toml: str = "", variables: dict[str, str] | None = None, **flags: str) -> ResolvedSettings:
+        file = tmp_path / "kvcore.toml"
+        file.write_text("[plugins.various]\n" + toml.replace("FOLDER", str(tmp_path)))
+        environment = {f"KVCORE_PLUGINS__VARIOUS__{name}": text for name, text in (variables or {}).items()}
+        paths = {f"plugins.various.{name.replace('__', '.')}": text for name, text in flags.items()}
+        return resolve(plugins, file=file, environment=environment, flags=paths)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("toml", "expected"),
+    [
+        ('hooks = [{api_token_file = "FOLDER/token"}]', Various(hooks=[Hook(Secret("from-a-file"))])),
+        ('hooks = [{apiToken = "t"}]', Various(hooks=[Hook(Secret("t"))])),
+        ("pair.second = 7", Various(pair=Pair(1, 7))),
+        ("pair = [3, 4]", Various(pair=Pair(3, 4))),
+        ("range.high = 7", Various(range=Range(1, 7))),
+        ('labels = {team = "a", zone = 1}', Various(labels={"team": "a", "zone": 1})),
+        ('names.404 = "gone"', Various(names={404: "gone"})),
+        ('key_file = "/a"', Various(key_file=Path("/a"))),
+    ],
+)
+def test_an_unusual_setting_arrives(resolve_various: Any, toml: str, expected: Various) -> None:
+    """A plugin's own `key_file` is not taken for the file of its secret `key`."""
+    assert resolve_various(toml).plugins["various"] == expected
+
+
+@pytest.mark.parametrize(
+    ("toml", "message"),
+    [
+        ('address = "10.0.0.1"', "address: a setting cannot have the type IPv4Address"),
+        ("pair = [3, 4, 5]", "pair.2: this setting does not exist"),
+        ("range.hihg = 7", "did you mean 'high'"),
+        ("labels.zone = 1", "missing required field `team`"),
+        ('hook = {api_token = "a", apiToken = "b"}', "api_token and apiToken are both set"),
+        ("hook.retries = 10", "hook: too many retries$"),
+        ("hook.retries = 0", r"ZeroDivisionError.*test_plugin_settings\.py:\d+"),
+    ],
+)
+def test_a_refusal_names_its_cause(resolve_various: Any, toml: str, message: str) -> None:
+    """No value is dropped."""
+    with pytest.raises(SettingsError, match=message):
+        resolve_various(toml)
+
+
+def test_a_flag_wins_over_a_whole_table_in_a_variable(resolve_various: Any) -> None:
+    """That also holds if the file has set the same member first."""
+    resolved = resolve_various("pair.first = 3", {"PAIR": '{"first": 4, "second": 4}'}, pair__first="5")
+    assert resolved.plugins["various"].pair == Pair(5, 4)
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("mailto:operations-team@example.com", "mailto:operations-team@example.com"),
+        ("sip:alice:in-sip-4711@example.com", "sip:******@example.com"),
+        ("postgres://shop:in-text-4711@db/shop", "postgres://shop:******@db/shop"),
+    ],
+)
+def test_only_a_password_in_a_text_is_hidden(resolve_various: Any, text: str, shown: str) -> None:
+    """The plugin gets the whole text."""
+    resolved = resolve_various(text=text)
+    assert resolved.plugins["various"].text == text
+    assert resolved.flatten()["plugins.various.text"] == shown
+
+
+def test_the_table_of_an_authenticator_that_is_not_chosen_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """Without `auth.mode`, the node does not ask for these tokens."""
+    resolve_mapping(load_plugins(), {"auth": {"jwt": {"issuer": "https://id.example"}}})
+    assert caplog.messages == ["ignoring the table [auth.jwt]: to use it, set auth.mode = 'jwt'"]
