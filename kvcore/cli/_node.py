@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,6 +15,8 @@ from kvcore.errors import KvcoreError, SettingsError
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
+    from logging import LogRecord
+
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
@@ -53,8 +55,10 @@ def serve(
     }
 
     with _handle_early_signals():
-        resolved, plugins = load_settings(profile, config, overrides, options)
-        with _configure_logging(resolved):
+        with _hold_records() as held:
+            resolved, plugins = load_settings(profile, config, overrides, options)
+
+        with _configure_logging(resolved, plugins, held):
             from kvcore.http.server.run import run_node
 
             run_node(resolved, plugins)
@@ -83,7 +87,9 @@ def worker(
     """
     options = {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue}
     with _handle_early_signals():
-        resolved, plugins = load_settings(profile, config, overrides, options)
+        with _hold_records() as held:
+            resolved, plugins = load_settings(profile, config, overrides, options)
+
         _check_queue(resolved, plugins)
         # This source means that no cache was named, and that the shared store has turned the default cache off.
         if resolved.sources.get("cache.backend", "").startswith("default with"):
@@ -92,7 +98,7 @@ def worker(
                 " or use --cache none if they have none"
             )
 
-        with _configure_logging(resolved):
+        with _configure_logging(resolved, plugins, held):
             from kvcore.http.server.run import run_worker
 
             run_worker(resolved, plugins)
@@ -120,14 +126,22 @@ def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         )
 
 
+def _hold_records() -> AbstractContextManager[list[LogRecord]]:
+    try:
+        from kvcore.node.logs import hold_records
+    except ImportError:  # `load_settings` says which extra to install
+        return nullcontext([])
+    return hold_records()
+
+
 @contextmanager
-def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
+def _configure_logging(resolved: ResolvedSettings, plugins: PluginRegistry, held: list[LogRecord]) -> Iterator[None]:
     """Configure the log. If the log is in JSON, also log an error that ends the process."""
     import logging
 
     from kvcore.node import logs
 
-    logs.configure(resolved.settings.log)
+    logs.configure(resolved.settings.log, plugin_code=plugins.find_code(), held=held)
 
     try:
         yield

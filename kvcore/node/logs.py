@@ -8,12 +8,17 @@ that a client cannot forge a line. Long texts are shortened, so that a client ca
 from __future__ import annotations
 
 import hashlib
+import io
+import json
 import logging
 import os
 import re
 import select
 import sys
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from logging.handlers import BufferingHandler
+from pathlib import Path
 from typing import Any, Final, TextIO
 
 import structlog
@@ -21,7 +26,7 @@ from structlog.typing import Processor
 
 from kvcore.backends.tracer import REQUEST_CONTEXT, get_trace_id
 from kvcore.config.settings import LogSettings
-from kvcore.system.secret import redact
+from kvcore.system.secret import redact, redact_all
 
 _WRITE_TIMEOUT_MS: Final = 100
 _HASH_DIGITS: Final = 16
@@ -29,12 +34,20 @@ _MAX_FIELD_CHARS: Final = 1000
 _MAX_TEXT_CHARS: Final = 16_000
 """The limit for a message or a traceback, which need more room than a field such as `key`."""
 _TEXTS: Final = ("message", "exception")
+_OWN_FIELDS: Final = ("time", "level", "logger", "exc_info", *_TEXTS)
+"""If a log call has a field with one of these names, the line gets it with `_` at the end."""
+_NO_EXTRAS: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "color_message", "_event"}
+"""The attributes of a record that are not a plugin's `extra`. uvicorn repeats its message in `color_message`."""
 _DIM: Final = "\x1b[2m"
 _RESET: Final = "\x1b[0m"
 _LEVEL_COLORS: Final = {"debug": _DIM, "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 _PLAIN: Final = re.compile(r"[\w.:/@*+-]+", re.ASCII)
 _announcements = logging.getLogger("kvcore.announcements")
+
+
+class _OwnFields(dict[str, Any]):
+    """The fields of one of kvcore's lines. They have no secrets, so they are not redacted, which would change a key."""
 
 
 def log_fields(*, key: str = "", traceparent: str | None = None, **others: str | float) -> dict[str, Any]:
@@ -45,7 +58,7 @@ def log_fields(*, key: str = "", traceparent: str | None = None, **others: str |
     fields: dict[str, Any] = {"key": key} if key else {}
     if traceparent is not None:
         fields["trace_id"] = get_trace_id(traceparent)
-    return {"fields": fields | others}
+    return {"fields": _OwnFields(fields | others)}
 
 
 def announce(line: str) -> None:
@@ -58,27 +71,87 @@ def hash_key(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()[:_HASH_DIGITS]
 
 
-def configure(settings: LogSettings, stream: TextIO | None = None) -> None:
-    """Write the log of this process to a stream. Default: standard error.
+@contextmanager
+def hold_records() -> Iterator[list[logging.LogRecord]]:
+    """Collect what plugins log while they are imported, because the settings of the log are not known yet."""
+    holder = BufferingHandler(capacity=sys.maxsize)
+    logging.basicConfig(handlers=[holder], level=logging.DEBUG, force=True)
+    _capture_other_output()
 
-    `log.level` applies to kvcore and its plugins. The level "debug" of libraries is never shown, because some libraries
-    log passwords at that level.
+    records = holder.buffer = []
+    try:
+        yield records
+    except BaseException:
+        # There will be no log, but a warning may explain the error.
+        for record in records:
+            if record.levelno >= logging.WARNING:
+                print(redact(record.getMessage()), file=sys.stderr)  # noqa: T201 - as Python does without a log
+        raise
+    finally:
+        logging.getLogger().removeHandler(holder)
+
+
+def configure(
+    settings: LogSettings,
+    stream: TextIO | None = None,
+    *,
+    plugin_code: Mapping[str, Path] = {},
+    held: Collection[logging.LogRecord] = (),
+) -> None:
+    """Write the log of this process to a stream, beginning with the `held` records. Default: standard error.
+
+    `log.level` applies to kvcore and to `plugin_code`, which has the file or folder of each module of a plugin. The
+    level "debug" of libraries is never shown, because some libraries log passwords at that level.
     """
     stream = stream or sys.__stderr__
-    handler = logging.NullHandler() if stream is None else line_handler(settings, stream, os.environ)
+    handler = logging.NullHandler() if stream is None else line_handler(settings, stream, os.environ, plugin_code)
     logging.basicConfig(handlers=[handler], level=settings.level.upper(), force=True)
     _announcements.setLevel(logging.INFO)
+    _capture_other_output()  # a plugin may have configured structlog at its import
+
+    for record in held:
+        if logging.getLogger(record.name).isEnabledFor(record.levelno):
+            handler.handle(record)
+
+
+def _capture_other_output() -> None:
+    """Send warnings and the lines of structlog to the log, and let `print` write each line at once."""
     logging.captureWarnings(capture=True)
 
+    # By default, structlog would print the lines of a plugin itself, and its tracebacks with all local variables.
+    structlog.reset_defaults()
+    structlog.configure(
+        [structlog.contextvars.merge_contextvars, _to_log_call], logger_factory=structlog.stdlib.LoggerFactory()
+    )
 
-def line_handler(settings: LogSettings, stream: TextIO, environment: Mapping[str, str]) -> LineHandler:
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
+
+
+def _to_log_call(_: Any, __: str, event: MutableMapping[str, Any]) -> dict[str, Any]:
+    """Return an event of structlog as the arguments for `logging`, which refuses an `extra` such as `name`."""
+    return {"msg": event.pop("event", ""), "exc_info": event.pop("exc_info", None), "extra": {"_event": event}}
+
+
+def line_handler(
+    settings: LogSettings, stream: TextIO, environment: Mapping[str, str], plugin_code: Mapping[str, Path] = {}
+) -> LineHandler:
     """Return a handler that writes to a stream with a file descriptor, in the format of the settings."""
     is_terminal = stream.isatty()
     is_json = settings.format == "json" or (settings.format == "auto" and not is_terminal)
     use_color = is_terminal and not environment.get("NO_COLOR") and environment.get("TERM") != "dumb"
 
+    def is_shown(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.INFO or record.name.startswith("kvcore"):
+            return True
+        # The logger of a plugin can have any name, so the file of the call counts too.
+        return any(
+            f"{record.name}.".startswith(f"{module}.") or Path(record.pathname).is_relative_to(path)
+            for module, path in plugin_code.items()
+        )
+
     handler = LineHandler(stream.fileno(), is_json=is_json, use_color=use_color, plain_keys=settings.keys == "plain")
-    handler.addFilter(lambda record: record.levelno >= logging.INFO or record.name.startswith("kvcore"))
+    handler.addFilter(is_shown)
     return handler
 
 
@@ -143,10 +216,9 @@ class LineHandler(logging.Handler):
         fields = {"node": self.node, "request_id": context.request_id}
         if len(context.traceparents) == 1:  # a call that serves several traces gets no trace id
             fields["trace_id"] = get_trace_id(context.traceparent)
-        # Add what the log call has passed with `extra=log_fields(...)`.
-        fields |= getattr(event["_record"], "fields", {})
+        fields |= _get_call_fields(event["_record"])
         if "key" in fields and not self._plain_keys:
-            fields["key"] = hash_key(fields["key"])
+            fields["key"] = hash_key(str(fields["key"]))
 
         line = {name: event[name] for name in ("time", "level", "logger")} | {"message": event["event"]}
         line |= {name: value for name, value in fields.items() if value != ""}
@@ -205,6 +277,17 @@ class LineHandler(logging.Handler):
         if sent:
             self._has_partial_line = sent < len(data)
         return sent == len(data)
+
+
+def _get_call_fields(record: logging.LogRecord) -> dict[str, Any]:
+    """Return the fields of a log call: those of `log_fields`, and a plugin's fields as JSON without secrets."""
+    extras = {name: value for name, value in vars(record).items() if name not in _NO_EXTRAS}
+    if isinstance(extras.get("fields"), _OwnFields):
+        return dict(extras["fields"])
+
+    extras |= getattr(record, "_event", {})
+    extras = redact_all(json.loads(json.dumps(extras, default=str, skipkeys=True), parse_constant=str))
+    return {f"{name}_" if name in _OWN_FIELDS else name: value for name, value in extras.items()}
 
 
 def _redact_line(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:

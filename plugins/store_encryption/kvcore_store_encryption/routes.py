@@ -26,7 +26,7 @@ async def rewrite(
 ) -> RewritePage:
     """Rewrite the next page of old values."""
     if data.after is None:
-        logger.info("%r has asked to rewrite the encrypted values", grant.name, extra={"fields": {"token": grant.name}})
+        logger.info("%r has asked to rewrite the encrypted values", grant.name, extra={"token": grant.name})
 
     store = cast("EncryptedStore", store_wrappers[EncryptedStore.name])
     try:
