@@ -95,6 +95,8 @@ class Middleware:
                     waited_s = await self._wait_for_events(scope, receive, sender)
                     sender.status = sender.status or _CLIENT_CLOSED
                 else:
+                    if handler and self._routes.is_of_plugin(handler):
+                        self.limiter.apply_forwarded(scope)
                     metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope)
                     await self._app(scope, metered_receive, meter_send(claim, scope, sender))
         except asyncio.CancelledError:  # the node stops without waiting for its requests

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from http import HTTPStatus
 from typing import Any, ClassVar, Final, get_args, get_origin
 
@@ -17,7 +17,7 @@ from litestar import Controller
 from litestar.handlers import HTTPRouteHandler
 from litestar.openapi.config import OpenAPIConfig
 from litestar.openapi.plugins import OpenAPIRenderPlugin
-from litestar.openapi.spec import Components, License, Operation, SecurityScheme, Server, Tag
+from litestar.openapi.spec import Components, License, OpenAPI, Operation, Reference, SecurityScheme, Server, Tag
 from litestar.router import Router
 
 from kvcore import __version__
@@ -119,7 +119,27 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
         for type_ in getattr(handler.operation_class, "types", ())
     }
 
-    return OpenAPIConfig(
+    own_schemas = _build_schemas(types)
+
+    class Document(OpenAPI):
+        def to_schema(self) -> Schema:
+            # Litestar has made the schemas of plugins. If we have the same name, `Health` becomes `plugin.Health`.
+            schemas = self.components.schemas or {}
+            names = {name: f"plugin.{name}" for name in schemas if name in own_schemas}
+            self.components.schemas = {names.get(name, name): schema for name, schema in schemas.items()}
+            _rename_references(self, names)
+
+            document = super().to_schema()
+            components = document["components"]
+            components["schemas"] = dict(sorted((components.get("schemas", {}) | own_schemas).items()))
+            return document
+
+    class Config(OpenAPIConfig):
+        def to_openapi_schema(self) -> OpenAPI:
+            return Document(**vars(super().to_openapi_schema()))
+
+    token = SecurityScheme(type="http", scheme="bearer", description="A token from `kvctl token create`.")
+    return Config(
         title="kvcore",
         version=__version__,
         description=_DESCRIPTION,
@@ -127,7 +147,7 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
         servers=[Server(url="/", description="The node that shows this page.")],
         tags=[Tag(name=name, description=text) for name, text in _TAGS.items()],
         security=[{_BEARER: []}, {}],
-        components=_components(types),
+        components=Components(security_schemes={_BEARER: token}),
         use_handler_docstrings=True,
         openapi_router=Router(
             "/docs", route_handlers=[], response_headers=_NO_FRAMES, opt=DOCS_ACCESS, include_in_schema=False
@@ -136,8 +156,8 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
     )
 
 
-def _components(types: Iterable[Any]) -> Components:
-    """Return the schemas of types, and how to send a token."""
+def _build_schemas(types: Iterable[Any]) -> dict[str, Schema]:
+    """Return the schemas of types by name."""
     _, components = msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")
     schemas = _adapt_for_generators(components)
     for schema in schemas.values():
@@ -147,15 +167,19 @@ def _components(types: Iterable[Any]) -> Components:
         if schema.get("additionalProperties") is False:
             _complete_request_schema(schema)
 
-    @dataclass
-    class DescribedComponents(Components):
-        def to_schema(self) -> Schema:
-            # Add our schemas to those that Litestar has made, and sort all of them by name.
-            parts = super().to_schema()
-            return parts | {"schemas": dict(sorted((parts.get("schemas", {}) | schemas).items()))}
+    return schemas
 
-    token = SecurityScheme(type="http", scheme="bearer", description="A token from `kvctl token create`.")
-    return DescribedComponents(security_schemes={_BEARER: token})
+
+def _rename_references(part: Any, names: Mapping[str, str]) -> None:
+    """Change the references that Litestar has made for plugins. Ours are dicts, so they stay."""
+    if isinstance(part, Reference):
+        name = part.ref.removeprefix(_SCHEMAS)
+        part.ref = _SCHEMAS + names[name] if name in names else part.ref
+    elif is_dataclass(part):
+        _rename_references(vars(part), names)
+    elif isinstance(part, dict | list | tuple):
+        for member in part.values() if isinstance(part, dict) else part:
+            _rename_references(member, names)
 
 
 def _complete_request_schema(schema: Schema) -> None:

@@ -36,6 +36,7 @@ class Limiter:
 
         resolver = ClientAddressResolver(settings.http.trusted_proxies)
         self.caller = resolver.caller
+        self.apply_forwarded = resolver.apply_forwarded
         self.is_trusted_proxy = resolver.is_trusted_proxy
         self._by_address = optional_rate_limit(limits.address_rate_per_s, limits.address_burst)
         self.check_token_rate = usage.check_rate
@@ -102,19 +103,35 @@ class ClientAddressResolver:
         """Return the address or IPv6 network whose rate limit applies to a request."""
         client = scope["client"]
         caller, is_trusted = self._classify_cached(client[0][:_MAX_ADDRESS_CHARS] if client else "")
-        if is_trusted:
-            # Each proxy appends the address of its client. So go back from the end to the first address that is not a
-            # trusted proxy. Any earlier address could be forged.
-            forwarded_for = b",".join(value for name, value in scope["headers"] if name == b"x-forwarded-for")
-            last_hops = forwarded_for.rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
-            for hop in reversed(last_hops):
-                address = _parse_address(hop.decode("latin-1").strip())
-                if address is None:
-                    break
-                caller, is_trusted = self._classify_cached(str(address))
-                if not is_trusted:
-                    break
-        return caller
+        address = self._find_forwarded_address(scope) if is_trusted else None
+        return self._classify_cached(address)[0] if address else caller
+
+    def apply_forwarded(self, scope: HTTPScope) -> None:
+        """Put the client's address and scheme into the scope, if the request comes from a trusted proxy."""
+        client = scope["client"]
+        if not client or not self.is_trusted_proxy(client[0][:_MAX_ADDRESS_CHARS]):
+            return
+
+        if address := self._find_forwarded_address(scope):
+            scope["client"] = (address, 0)
+
+        # Only the last entry is the proxy's own.
+        scheme = _join_headers(scope, b"x-forwarded-proto").rpartition(b",")[2].strip().lower()
+        if scheme in (b"http", b"https"):
+            scope["scheme"] = scheme.decode()
+
+    def _find_forwarded_address(self, scope: HTTPScope) -> str | None:
+        """Return the address of the client that a trusted proxy reports, or None."""
+        found = None
+        last_hops = _join_headers(scope, b"x-forwarded-for").rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
+        for hop in reversed(last_hops):
+            address = _parse_address(hop.decode("latin-1").strip())
+            if address is None:
+                break
+            found = str(address)
+            if not self.is_trusted_proxy(found):
+                break
+        return found
 
     def is_trusted_proxy(self, address: str) -> bool:
         """Return True if an IP address is in `http.trusted_proxies`."""
@@ -131,6 +148,10 @@ class ClientAddressResolver:
         if address.version == 6:
             return str(ip_network((address, _IPV6_PREFIX), strict=False)), is_trusted
         return str(address), is_trusted
+
+
+def _join_headers(scope: HTTPScope, name: bytes) -> bytes:
+    return b",".join(value for candidate, value in scope["headers"] if candidate == name)
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:

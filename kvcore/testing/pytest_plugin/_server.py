@@ -51,14 +51,15 @@ class BackgroundServer:
 
     @contextmanager
     def open_node(self, settings: Mapping[str, Any], extra: Mapping[str, object]) -> Iterator[str]:
-        """Open a node, and yield its URL. `extra` plugins replace the installed ones of the same name.
+        """Open a node, and yield its URL. `extra` plugins replace the installed ones of the same name or module.
 
         Raises:
             PluginError: one of `extra` is broken. A test must not pass without it.
         """
         plugins = self._plugins
         if extra:
-            installed = [point for point in entry_points(group=GROUP) if point.name not in extra]
+            replaced = {*extra, *map(self._plugins.get_name, extra.values())}
+            installed = [point for point in entry_points(group=GROUP) if point.name not in replaced]
             plugins = load_plugins(installed, extra={**_OWN_PLUGINS, **extra}.items())
 
         app = Application(resolve_mapping(plugins, settings), plugins)

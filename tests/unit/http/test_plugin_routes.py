@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import httpx
+import msgspec
 import pytest
 from litestar import Controller, Request, Response, Router, asgi, get, head, post, route
 from litestar.di import NamedDependency, Provide
@@ -25,6 +26,7 @@ from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.node.service import KeyValueService
 from kvcore.registry import load_plugins
+from kvcore.system.secret import Secret
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_auth import ANY_TOKEN, ANYONE, FakeAuthenticator
 
@@ -38,7 +40,9 @@ def anyio_backend() -> str:
 
 
 @asynccontextmanager
-async def open_app(*handlers: Any, tokens: bool = False, earlier: Sequence[Any] = ()) -> AsyncIterator[Any]:
+async def open_app(
+    *handlers: Any, tokens: bool = False, earlier: Sequence[Any] = (), flags: Mapping[str, str] = {}
+) -> AsyncIterator[Any]:
     """Yield the application of a node whose plugin has these routes. pluggy first calls one with `earlier`."""
     plugins = load_plugins(
         extra=[
@@ -46,7 +50,7 @@ async def open_app(*handlers: Any, tokens: bool = False, earlier: Sequence[Any] 
             ("earlier", SimpleNamespace(kvcore_routes=hookimpl(lambda: earlier))),
         ]
     )
-    async with open_node(resolve(plugins, environment={}, flags={"profile": "memory"}), plugins) as node:
+    async with open_node(resolve(plugins, environment={}, flags={"profile": "memory", **flags}), plugins) as node:
         if tokens:
             node.authenticator = FakeAuthenticator()
         yield build_app(node, plugins)
@@ -257,3 +261,73 @@ async def test_a_silent_stream_ends_when_nobody_reads_it(case: str) -> None:
             protocol.connection_lost(None)
         await harness.finish_requests()
         assert app.monitor.in_progress == 0
+
+
+async def test_a_router_can_hold_a_secret() -> None:
+    """Litestar copies a router with its guards and options."""
+    router = Router("/hooks", route_handlers=[stub(get("/ping"))], opt={"key": Secret("a key")})
+    async with serve(router) as client:
+        assert (await client.get("/hooks/ping")).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("proxies", "expected"),
+    [("[]", ["http", "127.0.0.1"]), ('["10.0.0.1"]', ["http", "127.0.0.1"]), ('["127.0.0.1"]', ["https", "192.0.2.7"])],
+)
+async def test_a_route_sees_the_client_that_a_trusted_proxy_reports(proxies: str, expected: list[str]) -> None:
+    """The first entries come from the client, so they never count."""
+
+    @get("/where")
+    async def where(request: Request[Any, Any, Any]) -> list[str]:
+        assert request.client
+        return [request.url.scheme, request.client.host]
+
+    headers = {"x-forwarded-for": "198.51.100.1, 192.0.2.7", "x-forwarded-proto": "ftp, https"}
+    async with serve(where, flags={"http.trusted_proxies": proxies}) as client:
+        assert (await client.get("/where", headers=headers)).json() == expected
+
+
+class Problem(msgspec.Struct):
+    """A plugin's type with the name of one of kvcore's."""
+
+    webhook: str
+
+
+class Health(msgspec.Struct):
+    """Another one, which refers to the first."""
+
+    problems: list[Problem]
+
+
+async def test_a_type_keeps_its_schema_if_kvcore_has_its_name() -> None:
+    """The schemas of kvcore stay as they are."""
+
+    @get("/orders/health")
+    async def orders_health() -> Health:
+        return Health([])
+
+    async with serve() as client:
+        core = (await client.get("/docs/openapi.json")).json()
+    async with serve(orders_health) as client:
+        document = (await client.get("/docs/openapi.json")).json()
+
+    content = document["paths"].pop("/orders/health")["get"]["responses"]["200"]["content"]
+    schemas = document["components"]["schemas"]
+    assert content["application/json"]["schema"] == {"$ref": "#/components/schemas/plugin.Health"}
+    assert schemas.pop("plugin.Health")["properties"]["problems"]["items"] == {
+        "$ref": "#/components/schemas/plugin.Problem"
+    }
+    assert list(schemas.pop("plugin.Problem")["properties"]) == ["webhook"]
+    assert document == core
+
+
+async def test_the_log_names_a_route_whose_result_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+    """The traceback has only lines of Litestar."""
+
+    @get("/odd")
+    async def odd() -> Any:
+        return object()
+
+    async with serve(odd) as client:
+        assert (await client.get("/odd")).status_code == 500
+    assert f"in the route (at {__file__}:{odd.fn.__code__.co_firstlineno})" in caplog.text

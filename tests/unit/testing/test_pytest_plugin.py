@@ -43,6 +43,15 @@ def test_fast():
     print(f"CPU time per test: {median_s * 1000:.1f} ms")
     assert median_s < 0.05
 
+class TestAnotherName:
+    @pytest.fixture
+    def kvcore_plugins(self):
+        import kvcore_validate_jsonschema
+        return {"schemas": kvcore_validate_jsonschema}
+
+    def test_an_installed_plugin_is_loaded_once(self, kvcore_client):
+        kvcore_client.put("a", 1)
+
 def test_old_urls_are_gone(kvcore_url):
     import httpx
     assert httpx.put(urls[-1] + "/kv/a", json=1, trust_env=False).status_code == 404
