@@ -3,6 +3,10 @@
 A Pydantic model knows which of its fields were set, and `model_dump(exclude_unset=True)` depends on that. The other
 fields cannot be left out of the JSON, because a default such as today's date changes. So a result with unset fields is
 wrapped in an array that names them for each model: `["kvcore:unset", [["day"]], {"count": 1, "day": "2030-01-01"}]`.
+
+JSON does not show whether 19.90 was a float or a `Decimal`, so a process that cannot resolve the return type must not
+read the result of a process that can. Such a process caches only plain JSON. It wraps these results in the same array,
+with no models, and reads no others. Earlier releases can read that array too.
 """
 
 from typing import Any, Final
@@ -13,17 +17,29 @@ from kvcore.client._arguments import encode_value
 from kvcore.wire.records import decode_value, is_model_class, walk
 
 _MARKER: Final = "kvcore:unset"
+_PLAIN_START: Final = f'["{_MARKER}",[],'.encode()
+
+UNRESOLVED: Final = object()
+"""Stands for a return type that this process cannot resolve."""
 
 
-def encode_result(result: object) -> bytes:
+def encode_result(result: object, type_: Any) -> bytes:
     """Return a result as JSON, or raise RequestError."""
     data = encode_value(result, is_read_back=True)
+    if type_ is UNRESOLVED:
+        return _PLAIN_START + data + b"]"
+
     unset_names = [sorted(type(model).model_fields.keys() - model.model_fields_set) for model in _list_models(result)]
     return msgspec.json.encode([_MARKER, unset_names, msgspec.Raw(data)]) if any(unset_names) else data
 
 
 def decode_result(data: bytes, type_: Any) -> Any:
     """Return a result. Raise an error if the data does not match the type."""
+    if type_ is UNRESOLVED:
+        if not data.startswith(_PLAIN_START):
+            raise TypeError("the result may need its type")
+        type_ = Any
+
     if not data.startswith(f'["{_MARKER}",'.encode()):
         return decode_value(data, type_)
 

@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import cached_property, update_wrapper
+from functools import cached_property, partial, update_wrapper
 from types import SimpleNamespace
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_args, get_type_hints, overload
 from urllib.parse import quote
@@ -27,7 +27,7 @@ import msgspec
 
 from kvcore.client._arguments import to_str, to_whole_seconds
 from kvcore.client._memo_keys import VARIANT_SEPARATOR, derive_name, digest
-from kvcore.client._memo_results import decode_result, encode_result
+from kvcore.client._memo_results import UNRESOLVED, decode_result, encode_result
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
@@ -303,7 +303,7 @@ class Memo:
 
     @cached_property  # at the first call, because the annotation may name a class that is defined later
     def _result_type(self) -> Any:
-        """The return type of the function, or `Any` if its annotation is missing or cannot be resolved."""
+        """The return type of the function, `Any` if it has no annotation, or `UNRESOLVED`."""
         annotation = self._signature.return_annotation
         if annotation is inspect.Signature.empty:
             return Any
@@ -311,12 +311,15 @@ class Memo:
         # The types of the parameters are left out, because they may be imported only for the type checker.
         holder = SimpleNamespace(__annotations__={"return": annotation})
         original = inspect.unwrap(self._function)
+        while isinstance(original, partial):
+            original = inspect.unwrap(original.func)
+
         global_names = getattr(original, "__globals__", {})
         try:
             local_names = inspect.getclosurevars(original).nonlocals if inspect.isroutine(original) else {}
             hints = get_type_hints(holder, global_names, local_names, include_extras=True)
-        except (NameError, AttributeError, SyntaxError, TypeError, ValueError):
-            return Any
+        except Exception:  # noqa: BLE001 - an annotation can raise anything
+            return UNRESOLVED
         return hints["return"]
 
     def decode(self, data: bytes) -> Any:
@@ -328,12 +331,16 @@ class Memo:
 
     def encode(self, result: object) -> tuple[bytes | None, object]:
         """Return the JSON of a result, or None if it must not be cached. Also return the result for the caller."""
+        if self._result_type is UNRESOLVED:  # try again, because the function may have imported the type's module
+            vars(self).pop("_result_type", None)
+        result_type = self._result_type
+
         try:
-            data = encode_result(result)
-            copy = decode_result(data, self._result_type)
+            data = encode_result(result, result_type)
+            copy = decode_result(data, result_type)
             differences = list(find_differences(result, copy, path="result"))
         except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
-            remedy = _choose_remedy(error, self._result_type)
+            remedy = _choose_remedy(error, result_type)
             self.warn(f"{error}. {remedy}" if remedy else error)
             return None, result
 

@@ -7,8 +7,10 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass
+from decimal import Decimal
+from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import pytest
 
@@ -151,3 +153,40 @@ def test_the_remedy_for_self_works(
         caplog.clear()
         assert memoize(User.as_user)(User("Ada")) == User("Ada")
         assert caplog.text == ""
+
+
+def test_a_hit_keeps_its_type_if_the_return_type_is_unknown(embedded: NodeProcess, key: str) -> None:
+    """The function runs again, unless its result is plain JSON. Each namespace stands for a process."""
+    source = "def find(name) -> 'Decimal | list[int]':\n    calls.append(name)\n    return results[name]"
+    results = {"price": Decimal("19.90"), "sizes": [1, 2], "late": Decimal("0.10")}
+    calls: list[str] = []
+
+    with Client(embedded.url) as client:
+
+        def define(namespace: dict[str, Any]) -> Any:
+            namespace |= {"calls": calls, "results": results}
+            exec(source, namespace)  # noqa: S102 - our own text
+            return client.memoize(ttl_s=60, name=key)(namespace["find"])
+
+        namespace: dict[str, Any] = {}
+        resolved, unresolved = define({"Decimal": Decimal}), define(namespace)
+        for name in ("price", "sizes"):
+            for find in (resolved, unresolved, unresolved, resolved):
+                assert repr(find(name)) == repr(results[name])
+        assert calls == ["price"] * 3 + ["sizes"] * 2
+
+        namespace["Decimal"] = Decimal  # as if the function had imported it
+        assert [repr(unresolved("late")) for _ in range(2)] == ["Decimal('0.10')"] * 2
+        assert calls.count("late") == 1
+
+
+def test_a_partial_keeps_its_return_type(embedded: NodeProcess, key: str) -> None:
+    """The type is resolved in the module of the function."""
+    prices = [Decimal("19.90")]
+
+    def find_price(tenant: str, product: str) -> "Decimal":
+        return prices.pop()
+
+    with Client(embedded.url) as client:
+        price = client.memoize(ttl_s=60, name=key)(partial(find_price, "shop"))
+        assert [repr(price("tea")) for _ in range(2)] == ["Decimal('19.90')"] * 2
