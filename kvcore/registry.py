@@ -62,13 +62,7 @@ _ITEM_TYPES = {
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
 }
-_REQUIRED_METHODS: Final = {
-    "cache": "ping",
-    "queue": "ping",
-    "store": "ping",
-    "auth": "authenticate",
-    "tracing": "begin",
-}
+_REQUIRED_METHODS: Final = {"auth": ["authenticate"], "tracing": ["begin", "sample_new_trace"]}
 _PROTECTIVE_HOOKS: Final = ("kvcore_check_write", "kvcore_wrap_store")
 """A process does not start without a plugin that implements one of these, because they protect data."""
 
@@ -216,6 +210,14 @@ class PluginRegistry:
                 if wrapper.name in names:
                     raise ValueError(f"another store wrapper has the name {wrapper.name!r}")
 
+            # A misnamed `encode` would store plain values. It may also be missing on purpose, to retire an encoding.
+            missing = [
+                name for name in ("encode", "decode") if getattr(type(wrapper), name) is getattr(StoreWrapper, name)
+            ]
+            if len(missing) == 1:
+                place = locate(self.get_hook(plugin, "kvcore_wrap_store"))
+                logger.warning("the store wrapper of the plugin %r%s has no method `%s`", plugin, place, *missing)
+
             names.add(wrapper.name)
             store = wrapper
         return store
@@ -253,24 +255,33 @@ class PluginRegistry:
             factory.open.load()
         return factory
 
-    async def open(self, stack: AsyncExitStack, section: Section, name: str, *arguments: object) -> Any:
+    async def open_component(self, stack: AsyncExitStack, section: Section, name: str, *arguments: object) -> Any:
         """Open what a factory provides, and leave the closing to `stack`. The factory's own errors pass through.
 
         Raises:
             PluginError: see `choose`, or the factory yields nothing usable.
         """
         factory = self.choose(section, name)
-        manager = factory.open(*arguments)
-        opened = await stack.enter_async_context(manager) if hasattr(manager, "__aenter__") else None
+        plugin = self._factory_plugins[section, name]
+        place = locate(factory.open.load() if isinstance(factory.open, LazyImport) else factory.open)
+        place = place or locate(self.get_hook(plugin, _FACTORY_HOOKS[section]))
+
+        try:
+            manager = factory.open(*arguments)
+            opened = await stack.enter_async_context(manager) if hasattr(manager, "__aenter__") else None
+        except TypeError as error:  # for a wrong argument or a missing `yield`, the traceback has no line of the plugin
+            error.add_note(f"in `open` of {name!r}{place}")
+            raise
 
         # For the core, None means that the settings have turned this part off, so a node would ask for no tokens.
-        method = _REQUIRED_METHODS[section]
-        if not callable(getattr(opened, method, None)) or isinstance(opened, type):
-            plugin = self._factory_plugins[section, name]
-            place = locate(factory.open.load() if isinstance(factory.open, LazyImport) else factory.open)
-            reason = f"`open` of {name!r} must return an async context manager that yields an object with `{method}`"
-            broken = self.add_broken(plugin, reason + (place or locate(self.get_hook(plugin, _FACTORY_HOOKS[section]))))
-            raise PluginError(f"{broken}; check that it yields the object, or that `__aenter__` returns it")
+        for method in _REQUIRED_METHODS.get(section, ["ping"]):
+            if not callable(getattr(opened, method, None)) or isinstance(opened, type):
+                reason = (
+                    f"`open` of {name!r}{place} must be an async context manager that yields an object with `{method}`"
+                )
+                raise PluginError(
+                    f"{self.add_broken(plugin, reason)}; check its `yield`, or the result of `__aenter__`"
+                )
         return opened
 
     def get_provider(self, kind: Kind, name: str) -> str:
@@ -326,7 +337,7 @@ class PluginRegistry:
         """Return True if a loaded plugin implements a hook."""
         return bool(getattr(self._manager.hook, hook).get_hookimpls())
 
-    def get_name(self, plugin: object) -> str | None:
+    def get_plugin_name(self, plugin: object) -> str | None:
         """Return the name under which a module or object was loaded as a plugin, or None."""
         return self._manager.get_name(plugin)
 
@@ -525,7 +536,7 @@ def _check_result(hook: str, result: object) -> object:
     elif hook == "kvcore_settings":
         if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
             raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
-        msgpack_decoder(result)  # raises for an unusable type, at any depth
+        msgpack_decoder(result)  # raises if msgspec refuses an annotation
     elif hook == "kvcore_lifespan":
         if not isinstance(result, AbstractAsyncContextManager):
             raise TypeError(f"expected an async context manager, got {type(result).__name__}")

@@ -38,7 +38,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
 
     def __post_init__(self) -> None:
         # `in` also works on a text and on a dict, so "wiki-admin" and {"admin": False} would have the scope admin.
-        has_denial = isinstance(self.scopes, Mapping) and any(value is False for value in self.scopes.values())
+        has_denial = isinstance(self.scopes, Mapping) and not all(self.scopes.values())
         if not isinstance(self.name, str):
             raise InvalidGrantError(f"the name of a Grant must be a str, not {type(self.name).__name__}")
         if has_denial or not _has_texts(self.scopes, Collection):

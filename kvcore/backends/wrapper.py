@@ -135,7 +135,8 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         except Exception as error:  # noqa: BLE001 - damaged data can make a decoder raise anything
             # The core recognises an unreadable value by its label, so add a label if the value has none.
             media_type = stored.media_type if label else f"@{self.name}:{len(stored.value)} {stored.media_type}"
-            return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, self._explain(error))
+            reason = self._explain(error, self.decode if label else self.check_unencoded)
+            return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, reason)
 
     def match_label(self, media_type: str) -> re.Match[str] | None:
         """Return this wrapper's label in a media type of `inner`, or None if it has not encoded the value."""
@@ -188,18 +189,18 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             if not is_unreadable:
                 self._check_unencoded()
         except Exception as error:  # noqa: BLE001 - as in `decode_entry`
-            return unreadable_result(self._explain(error))
+            return unreadable_result(self._explain(error, None))
 
         return stored
 
-    def _explain(self, error: Exception) -> str:
+    def _explain(self, error: Exception, method: object) -> str:
         if isinstance(error, KvcoreError):
             return str(error)
 
         reason = f"the store wrapper {self.name} raised {type(error).__name__}"  # the message might quote the value
         if reason not in self._logged_reasons:  # once, because every read of the value fails again
             self._logged_reasons.add(reason)
-            logger.error("%s%s\n%s", reason, locate(self.decode), "".join(traceback.format_tb(error.__traceback__)))
+            logger.error("%s%s\n%s", reason, locate(method), "".join(traceback.format_tb(error.__traceback__)))
         return reason
 
     # --- calls in which values pass -----------------------------------------------------------------------------------

@@ -17,7 +17,16 @@ from typer.main import get_group
 
 from kvcore.cli._output import AsJson, format_table, print_message, show, write
 from kvcore.cli.files import is_stdout, is_stream
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
+from kvcore.cli.settings import (
+    CacheUrl,
+    ConfigFile,
+    Overrides,
+    Profile,
+    QueueUrl,
+    StoreUrl,
+    hold_records,
+    load_settings,
+)
 from kvcore.errors import KvcoreError, PluginError, SettingsError
 from kvcore.system.extras import require_server
 from kvcore.system.places import describe_error, locate
@@ -47,7 +56,8 @@ def show_settings(
     kvctl config show
     kvctl config show --profile production --json | jq '."http.port"'
     """
-    resolved, _ = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    with hold_records():
+        resolved, _ = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     settings = {
         path: {"value": value, "source": resolved.sources.get(path, "default")}
         for path, value in resolved.flatten().items()
@@ -78,10 +88,11 @@ def check(
     """
     from kvcore.node.auth.authentication import check_exposure
 
-    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    check_exposure(resolved)
-    plugins.collect("kvcore_check_write", resolved)
-    asyncio.run(_open_authenticator(resolved, plugins))
+    with hold_records():
+        resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+        check_exposure(resolved)
+        plugins.collect("kvcore_check_write", resolved)
+        asyncio.run(_open_authenticator(resolved, plugins))
 
     settings = resolved.settings
     if settings.http.tls_cert_file is not None:
@@ -161,14 +172,14 @@ def _build_template(profile: str) -> str:
 def _format_assignment(setting: SettingDescription, value: Any) -> str:
     import msgspec
 
-    from kvcore.system.secret import Secret
+    from kvcore.system.secret import Secret, redact_all
 
     name = setting.path.rpartition(".")[2]
     if isinstance(setting.default, Secret):
         return f"{name} has a default that is not shown."
     if value is None or value is msgspec.NODEFAULT:
         return f"{name} has no default."
-    return f"{name} = {format_toml(msgspec.to_builtins(value, enc_hook=str))}"
+    return f"{name} = {format_toml(redact_all(msgspec.to_builtins(value, enc_hook=str)))}"
 
 
 def format_toml(value: Any) -> str:

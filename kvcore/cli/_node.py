@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvcore.cli._output import ExitCode
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
+from kvcore.cli.settings import (
+    CacheUrl,
+    ConfigFile,
+    Overrides,
+    Profile,
+    QueueUrl,
+    StoreUrl,
+    hold_records,
+    load_settings,
+)
 from kvcore.errors import KvcoreError, SettingsError
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
-    from logging import LogRecord
-
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
@@ -54,11 +61,9 @@ def serve(
         "worker.in_node": "true" if with_worker else None,
     }
 
-    with _handle_early_signals():
-        with _hold_records() as held:
-            resolved, plugins = load_settings(profile, config, overrides, options)
-
-        with _configure_logging(resolved, plugins, held):
+    with _handle_early_signals(), hold_records():
+        resolved, plugins = load_settings(profile, config, overrides, options)
+        with _configure_logging(resolved, plugins):
             from kvcore.http.server.run import run_node
 
             run_node(resolved, plugins)
@@ -86,10 +91,8 @@ def worker(
     kvctl worker --config /etc/kvcore.toml --port 0 --set worker.deadline_s=60
     """
     options = {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue}
-    with _handle_early_signals():
-        with _hold_records() as held:
-            resolved, plugins = load_settings(profile, config, overrides, options)
-
+    with _handle_early_signals(), hold_records():
+        resolved, plugins = load_settings(profile, config, overrides, options)
         _check_queue(resolved, plugins)
         # This source means that no cache was named, and that the shared store has turned the default cache off.
         if resolved.sources.get("cache.backend", "").startswith("default with"):
@@ -98,7 +101,7 @@ def worker(
                 " or use --cache none if they have none"
             )
 
-        with _configure_logging(resolved, plugins, held):
+        with _configure_logging(resolved, plugins):
             from kvcore.http.server.run import run_worker
 
             run_worker(resolved, plugins)
@@ -126,22 +129,14 @@ def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         )
 
 
-def _hold_records() -> AbstractContextManager[list[LogRecord]]:
-    try:
-        from kvcore.node.logs import hold_records
-    except ImportError:  # `load_settings` says which extra to install
-        return nullcontext([])
-    return hold_records()
-
-
 @contextmanager
-def _configure_logging(resolved: ResolvedSettings, plugins: PluginRegistry, held: list[LogRecord]) -> Iterator[None]:
+def _configure_logging(resolved: ResolvedSettings, plugins: PluginRegistry) -> Iterator[None]:
     """Configure the log. If the log is in JSON, also log an error that ends the process."""
     import logging
 
     from kvcore.node import logs
 
-    logs.configure(resolved.settings.log, plugin_code=plugins.find_code(), held=held)
+    logs.configure(resolved.settings.log, plugin_code=plugins.find_code())
 
     try:
         yield

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
@@ -76,6 +77,15 @@ def load_settings(
     # The argument is the extra to recommend. Each profile has an extra of its name, except memory.
     require_server("server" if resolved.settings.profile == "memory" else resolved.settings.profile)
     return resolved, plugins
+
+
+def hold_records() -> AbstractContextManager[None]:
+    """Return `kvcore.node.logs.hold_records`, if the server is installed. Otherwise `load_settings` says so."""
+    try:
+        from kvcore.node import logs
+    except ImportError:
+        return nullcontext()
+    return logs.hold_records()
 
 
 def load_plugin_settings(struct: type[T], config: Path | None = None) -> T:

@@ -20,11 +20,16 @@ DEFAULT_FILE: Final = "kvcore.toml"
 
 
 class SourcedValue(msgspec.Struct, frozen=True):
-    """A value and its source. `text` is True for a string from the environment or a flag, which needs parsing."""
+    """A value and its source.
+
+    `text` is True for a string from the environment or a flag, which needs parsing. `is_from_json` is True for a part
+    of such a string that was read as JSON.
+    """
 
     raw: Any
     source: str
     text: bool = False
+    is_from_json: bool = False
 
 
 def read_layers(

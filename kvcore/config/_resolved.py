@@ -70,10 +70,8 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         PluginError: a chosen plugin is not installed.
     """
     settings = convert(_extract_core(tree), Settings, dec_hook=as_secret)
-    if settings.auth.mode is None:
-        _warn_of_unused_tables(tree, "auth", "mode")
-    if settings.tracing.exporter is None:
-        _warn_of_unused_tables(tree, "tracing", "exporter")
+    _warn_of_unused_tables(tree, "auth", "mode")
+    _warn_of_unused_tables(tree, "tracing", "exporter")
 
     return ResolvedSettings(
         settings,
@@ -87,7 +85,7 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
 
 def _warn_of_unused_tables(tree: Tree, section: str, choice: str) -> None:
     for name, member in tree.get(section, {}).items():
-        if isinstance(member, dict) and member:
+        if isinstance(member, dict) and member and name != tree[section].get(choice):
             logger.warning(
                 "ignoring the table [%s.%s]: to use it, set %s.%s = %r", section, name, section, choice, name
             )

@@ -1,12 +1,16 @@
-"""All settings that exist, as a tree of tables with msgspec fields as leaves."""
+"""All settings that exist, as a tree of tables with msgspec fields as leaves.
+
+A *record* is a class with named fields: a Struct, a dataclass, a TypedDict, a NamedTuple or a class of attrs.
+"""
 
 from collections.abc import Sequence
-from dataclasses import is_dataclass
+from dataclasses import InitVar, is_dataclass
 from functools import cache
 from types import UnionType
 from typing import (
     Annotated,
     Any,
+    ClassVar,
     Final,
     NotRequired,
     Required,
@@ -55,7 +59,10 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
 
     def walk(path: SettingPath, node: Any, outer_default: Any = NODEFAULT) -> None:
         if isinstance(node, dict):
-            for name, child in node.items():
+            # In TOML, the settings of a table must come before its nested tables.
+            for name, child in sorted(
+                node.items(), key=lambda item: is_struct(getattr(item[1], "type", msgspec.Struct))
+            ):
                 walk((*path, name), child, outer_default)
             return
 
@@ -83,7 +90,7 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
                 plugins.reject_factory(section, name, f"the name {name!r} is reserved in [{section}]")
                 continue
             try:
-                msgpack_decoder(factory.settings)  # raises for an unusable type, at any depth
+                msgpack_decoder(factory.settings)  # raises if msgspec refuses an annotation
                 tree[section][name] = build_table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
                 plugins.reject_factory(
@@ -120,6 +127,7 @@ def list_fields(record: Any) -> Sequence[FieldInfo]:
     return [
         FieldInfo(name, name, get_args(hint)[0] if get_origin(hint) in (NotRequired, Required) else hint)
         for name, hint in hints.items()
+        if get_class(hint) is not ClassVar and not isinstance(hint, InitVar)
     ]
 
 
@@ -162,7 +170,7 @@ def is_struct(type_: Any) -> bool:
 
 
 def is_record(type_: Any) -> bool:
-    """Return True for a Struct, a dataclass, a TypedDict, a NamedTuple or a class of attrs."""
+    """Return True for a record."""
     class_ = get_class(type_)
     has_marker = hasattr(class_, "_fields") or hasattr(class_, "__attrs_attrs__")
     return is_struct(class_) or is_dataclass(class_) or is_typeddict(class_) or has_marker

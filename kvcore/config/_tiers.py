@@ -24,7 +24,7 @@ def merge_layers(
     """
     values: dict[SettingPath, SourcedValue] = {}
     for layer in layers:
-        # The order counts too, because a value for a whole table replaces the members that come before it.
+        # Move a repeated path to the end, because a value for a whole table replaces the members before it.
         values = {path: value for path, value in values.items() if path not in layer} | dict(layer)
         for kind in KINDS:
             # Paths are tuples. So ("store",) is the shorthand `store = "URL"`, which stands for ("store", "backend")

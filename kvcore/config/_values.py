@@ -4,12 +4,13 @@ import difflib
 import logging
 from collections.abc import Collection, Container, Iterable, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from itertools import chain, count
 from pathlib import PurePath
 from typing import Any, Final, get_args, is_typeddict
 
 import msgspec
-from msgspec.structs import FieldInfo
+from msgspec.structs import FieldInfo, replace
 
 from kvcore.config._layers import SourcedValue, leaves
 from kvcore.config._schema import (
@@ -38,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 _FORMER_SETTINGS: Final = {("http", "min_bytes_per_s"): 1024, ("store", "in_flight"): 2}
 """Settings of earlier releases that are now constants, with their values."""
+_JSON_ENCODER: Final = msgspec.json.Encoder(decimal_format="number")
 _CORE_DEPTH: Final = 2
 """The paths of the core's settings have at most two names, as in `http.port`. Longer paths belong to plugins."""
 
@@ -109,9 +111,11 @@ def build_record(record: Any, members: dict[str, Any], path: SettingPath, defaul
         SettingsError: the class refuses the values, or a required member is missing. Then `advice` ends the message.
     """
     class_ = get_class(record)
-    if class_ in type(default).__mro__:  # `isinstance` refuses a TypedDict
+    if is_typeddict(class_) and isinstance(default, dict):
+        members = default | members
+    elif class_ in type(default).__mro__:  # `isinstance` refuses a TypedDict
         class_ = type(default)
-        members = {field.name: getattr(default, field.name) for field in list_fields(class_)} | members
+        members = _get_chosen_members(default) | members
 
     if is_struct(class_):
         for field in list_fields(class_):
@@ -119,13 +123,31 @@ def build_record(record: Any, members: dict[str, Any], path: SettingPath, defaul
                 raise SettingsError(f"{_join(path)}: Object missing required field `{field.name}`{advice}")
 
     try:
-        return convert(members, record, dec_hook=_build_custom) if is_typeddict(class_) else class_(**members)
+        # `convert` would expect the new names of renamed fields, and a list for `array_like` or a NamedTuple.
+        takes_keywords = is_struct(class_) or issubclass(class_, tuple)
+        result = class_(**members) if takes_keywords else convert(members, record, dec_hook=_build_custom)
     except KvcoreError:
         raise
     except (ValueError, msgspec.ValidationError) as error:
         raise SettingsError(redact(f"{_join(path)}: {error}")) from None
     except Exception as error:  # noqa: BLE001 - a plugin's `__post_init__` can raise anything
         raise SettingsError(redact(f"{_join(path)}: {describe_error(error)}")) from None
+
+    register_secrets(result)  # a default may be a secret too
+    return result
+
+
+def _get_chosen_members(default: Any) -> dict[str, Any]:
+    """Return the members in which a default, such as `Server(port=587)`, differs from `Server()`.
+
+    The other members are left out, because `__post_init__` may have derived them, such as a URL from the port.
+    """
+    members = {field.name: getattr(default, field.name) for field in list_fields(type(default))}
+    try:
+        plain = type(default)()
+    except Exception:  # noqa: BLE001 - it has required fields, or a plugin's code refuses these values
+        return members
+    return {name: value for name, value in members.items() if value != getattr(plain, name)}
 
 
 class _Converter:
@@ -151,8 +173,13 @@ class _Converter:
 
             if isinstance(member, dict):
                 content = self.convert_members(member, _require_table(member, value, (*path, name)), (*path, name))
+            elif is_struct(member.type) and getattr(value, "raw", None) == {} and path[0] != "plugins":
+                continue  # `kvctl config init` writes empty tables, also for the backends that are not chosen
             else:
-                content = self._convert(member.type, value, (*path, name), get_default(member, default))
+                member_default = None
+                with suppress(Exception):  # a `default_factory` may fail unless the user gives the value
+                    member_default = get_default(member, default)
+                content = self._convert(member.type, value, (*path, name), member_default)
 
             # A setting such as `password_file` becomes the setting `password`, with a secret that reads that file.
             if isinstance(member, SecretFileInfo):
@@ -199,14 +226,17 @@ class _Converter:
         source = _get_source(given)
         parts = given if isinstance(given, dict) or (_takes_text(type_) and given.text) else _unfold(given)
 
+        # A table for a Struct: smtp = {port = 465}
         if isinstance(parts, dict) and records:
             record = _choose_record(records, parts, path, source, default)
             return build_record(record, self.convert_members(build_table(record), parts, path, default), path, default)
 
+        # A table for a dict: headers = {Accept = "text/plain"}
         if isinstance(parts, dict) and mappings:
             members = self.convert_members(_build_mapping_table(mappings[0], parts), parts, path)
             return _convert_single(type_, SourcedValue(members, source), path, strict=False)  # the keys are text
 
+        # A list that may have tables: hooks = [{url = "…"}]
         if isinstance(parts, list) and lists and any(isinstance(part.raw, dict | list) for part in parts):
             item_types = [argument for argument in get_args(lists[0]) if argument is not ...]
             items = [
@@ -215,12 +245,14 @@ class _Converter:
             ]
             return _convert_single(type_, SourcedValue(items, source), path)
 
-        if isinstance(given, dict):  # it has members, but its type has none
+        # Members for a type that has none: port.number = 1. This call always raises.
+        if isinstance(given, dict):
             return self.convert_members({}, given, path)
 
         content = _convert_single(type_, given, path, strict=not given.text)
-        if isinstance(parts, list) and is_record(type(content)):
-            return self._convert(type_, _name_items(type(content), parts), path, default) if parts else content
+        # A list for a Struct: smtp = ["mail", 465]. msgspec has chosen the class, but it ignores surplus items.
+        if isinstance(parts, list) and parts and is_record(type(content)):
+            return self._convert(type_, _name_items(type(content), parts), path, default)
         return content
 
 
@@ -239,6 +271,8 @@ def _convert_single(type_: Any, value: SourcedValue, path: SettingPath, *, stric
     try:
         if _is_json(value) and not _takes_text(type_):
             return json_decoder(type_, dec_hook=_build_custom).decode(raw)
+        if value.is_from_json:
+            return json_decoder(type_, dec_hook=_build_custom).decode(_JSON_ENCODER.encode(raw))
         return convert(raw, type_, strict=strict, dec_hook=_build_custom)
     except msgspec.MsgspecError as error:
         if _may_contain_secret(type_):
@@ -274,15 +308,15 @@ def _is_json(value: SourcedValue) -> bool:
 
 def _unfold(value: SourcedValue) -> _Given | list[SourcedValue]:
     """Return the members of a table or the items of a list, also from JSON. Return any other value as it is."""
-    raw = value.raw
     if _is_json(value):
         with suppress(msgspec.DecodeError):  # `_convert_single` reports it
-            raw = json_decoder().decode(raw)
-        register_secrets(raw)
+            # As a float, a number for a `Decimal` would lose digits.
+            value = SourcedValue(json_decoder(float_hook=Decimal).decode(value.raw), value.source, is_from_json=True)
+        register_secrets(value.raw)
 
-    if isinstance(raw, dict):
-        return {name: SourcedValue(member, value.source) for name, member in raw.items()}
-    return [SourcedValue(item, value.source) for item in raw] if isinstance(raw, list | tuple) else value
+    if isinstance(value.raw, dict):
+        return {name: replace(value, raw=member) for name, member in value.raw.items()}
+    return [replace(value, raw=item) for item in value.raw] if isinstance(value.raw, list | tuple) else value
 
 
 def _require_table(table: dict[str, Any], given: _Given, path: SettingPath) -> dict[str, _Given]:
@@ -296,7 +330,7 @@ def _require_table(table: dict[str, Any], given: _Given, path: SettingPath) -> d
 
 def _build_mapping_table(mapping: Any, names: Iterable[str]) -> dict[str, FieldInfo]:
     """Make up a field for each name, because a mapping accepts any. For dict[str, int], each has the type int."""
-    *_, item_type = Any, *get_args(mapping)
+    item_type = get_args(mapping)[-1] if get_args(mapping) else Any
     has_secrets = allows_type(Secret, item_type)
     return {
         name: SecretFileInfo(name, name, str)
@@ -337,7 +371,8 @@ def _name_items(record: Any, items: list[SourcedValue]) -> dict[str, _Given]:
 
 def _is_misplaced_password(path: SettingPath, value: SourcedValue) -> bool:
     """Return True for a password that a driver would take for a name, and send to DNS or to the log of a server."""
-    is_for_driver = path[0] not in ("auth", "plugins") and len(path) <= _CORE_DEPTH + 1
+    # This covers the core, and the top of a backend's table, such as `store.postgres.hosts`.
+    is_for_driver = path[0] not in ("auth", "plugins") and len(path) <= 3
     return is_for_driver and not path[-1].endswith(("url", "urls", "endpoint")) and has_password(value.raw)
 
 

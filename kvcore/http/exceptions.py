@@ -51,9 +51,9 @@ def handle_exception(request: AnyRequest, error: Exception) -> Any:
         if fallback:
             return fallback(request, error)
         # The traceback has no line of the plugin if Litestar refuses what the route has returned.
-        error.__notes__ = [
-            *dict.fromkeys([*getattr(error, "__notes__", ()), f"in the route{locate(route_handler.fn)}"])
-        ]
+        note = f"in the route{locate(route_handler.fn)}"
+        if note not in getattr(error, "__notes__", ()):  # a plugin may raise the same object again
+            error.add_note(note)
 
     return internal_error(get_request_key(request.scope), error)
 

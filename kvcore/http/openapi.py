@@ -171,7 +171,7 @@ def _build_schemas(types: Iterable[Any]) -> dict[str, Schema]:
 
 
 def _rename_references(part: Any, names: Mapping[str, str]) -> None:
-    """Change the references that Litestar has made for plugins. Ours are dicts, so they stay."""
+    """Change the references that Litestar has made for plugins. Those of kvcore are plain dicts, so they stay."""
     if isinstance(part, Reference):
         name = part.ref.removeprefix(_SCHEMAS)
         part.ref = _SCHEMAS + names[name] if name in names else part.ref

@@ -122,6 +122,8 @@ class ClientAddressResolver:
 
     def _find_forwarded_address(self, scope: HTTPScope) -> str | None:
         """Return the address of the client that a trusted proxy reports, or None."""
+        # Each proxy appends the address of its client. So go back from the end to the first address that is not a
+        # trusted proxy. Any earlier address could be forged.
         found = None
         last_hops = _join_headers(scope, b"x-forwarded-for").rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
         for hop in reversed(last_hops):

@@ -15,7 +15,8 @@ import os
 import re
 import select
 import sys
-from collections.abc import Collection, Iterator, Mapping, MutableMapping
+import threading
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -34,9 +35,9 @@ _MAX_FIELD_CHARS: Final = 1000
 _MAX_TEXT_CHARS: Final = 16_000
 """The limit for a message or a traceback, which need more room than a field such as `key`."""
 _TEXTS: Final = ("message", "exception")
-_OWN_FIELDS: Final = ("time", "level", "logger", "exc_info", *_TEXTS)
+_RESERVED_NAMES: Final = ("time", "level", "logger", "node", "request_id", "trace_id", "exc_info", *_TEXTS)
 """If a log call has a field with one of these names, the line gets it with `_` at the end."""
-_NO_EXTRAS: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "color_message", "_event"}
+_STANDARD_ATTRIBUTES: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "color_message", "_event"}
 """The attributes of a record that are not a plugin's `extra`. uvicorn repeats its message in `color_message`."""
 _DIM: Final = "\x1b[2m"
 _RESET: Final = "\x1b[0m"
@@ -46,7 +47,7 @@ _PLAIN: Final = re.compile(r"[\w.:/@*+-]+", re.ASCII)
 _announcements = logging.getLogger("kvcore.announcements")
 
 
-class _OwnFields(dict[str, Any]):
+class _CoreFields(dict[str, Any]):
     """The fields of one of kvcore's lines. They have no secrets, so they are not redacted, which would change a key."""
 
 
@@ -58,7 +59,7 @@ def log_fields(*, key: str = "", traceparent: str | None = None, **others: str |
     fields: dict[str, Any] = {"key": key} if key else {}
     if traceparent is not None:
         fields["trace_id"] = get_trace_id(traceparent)
-    return {"fields": _OwnFields(fields | others)}
+    return {"fields": _CoreFields(fields | others)}
 
 
 def announce(line: str) -> None:
@@ -71,61 +72,68 @@ def hash_key(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()[:_HASH_DIGITS]
 
 
+class _Holder(BufferingHandler):
+    """The handler of `hold_records`."""
+
+
 @contextmanager
-def hold_records() -> Iterator[list[logging.LogRecord]]:
-    """Collect what plugins log while they are imported, because the settings of the log are not known yet."""
-    holder = BufferingHandler(capacity=sys.maxsize)
-    logging.basicConfig(handlers=[holder], level=logging.DEBUG, force=True)
-    _capture_other_output()
+def hold_records() -> Iterator[None]:
+    """Keep what plugins log until `configure` is called, because they are imported before the settings are known.
 
-    records = holder.buffer = []
+    If no log is configured inside the context, print the warnings and errors at its end.
+    """
+    root = logging.getLogger()
+    level = root.level
+    holder = _Holder(capacity=sys.maxsize)
+    root.addHandler(holder)
+    root.setLevel(logging.DEBUG)
+    _capture_structlog()
+
     try:
-        yield records
-    except BaseException:
-        # There will be no log, but a warning may explain the error.
-        for record in records:
-            if record.levelno >= logging.WARNING:
-                print(redact(record.getMessage()), file=sys.stderr)  # noqa: T201 - as Python does without a log
-        raise
+        yield
     finally:
-        logging.getLogger().removeHandler(holder)
+        if holder in root.handlers:
+            root.removeHandler(holder)
+            root.setLevel(level)
+            for record in holder.buffer:
+                if record.levelno >= logging.WARNING:
+                    sys.stderr.write(redact(holder.format(record)) + "\n")
 
 
-def configure(
-    settings: LogSettings,
-    stream: TextIO | None = None,
-    *,
-    plugin_code: Mapping[str, Path] = {},
-    held: Collection[logging.LogRecord] = (),
-) -> None:
-    """Write the log of this process to a stream, beginning with the `held` records. Default: standard error.
+def configure(settings: LogSettings, stream: TextIO | None = None, plugin_code: Mapping[str, Path] = {}) -> None:
+    """Write the log of this process to a stream. Default: standard error.
 
     `log.level` applies to kvcore and to `plugin_code`, which has the file or folder of each module of a plugin. The
     level "debug" of libraries is never shown, because some libraries log passwords at that level.
     """
     stream = stream or sys.__stderr__
     handler = logging.NullHandler() if stream is None else line_handler(settings, stream, os.environ, plugin_code)
+    held = [record for old in logging.getLogger().handlers if isinstance(old, _Holder) for record in old.buffer]
     logging.basicConfig(handlers=[handler], level=settings.level.upper(), force=True)
     _announcements.setLevel(logging.INFO)
-    _capture_other_output()  # a plugin may have configured structlog at its import
+
+    logging.captureWarnings(capture=True)
+    _capture_structlog()  # again, because a plugin may have configured structlog at its import
+    threading.excepthook = _log_thread_error
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # for a plugin's `print`
 
     for record in held:
         if logging.getLogger(record.name).isEnabledFor(record.levelno):
             handler.handle(record)
 
 
-def _capture_other_output() -> None:
-    """Send warnings and the lines of structlog to the log, and let `print` write each line at once."""
-    logging.captureWarnings(capture=True)
+def _log_thread_error(failure: threading.ExceptHookArgs) -> None:
+    if failure.exc_type is not SystemExit:
+        logging.getLogger(__name__).error("a thread has crashed", exc_info=failure.exc_value)
 
-    # By default, structlog would print the lines of a plugin itself, and its tracebacks with all local variables.
+
+def _capture_structlog() -> None:
+    """Send the lines of structlog to `logging`. By default, it would print them, with local variables in tracebacks."""
     structlog.reset_defaults()
     structlog.configure(
         [structlog.contextvars.merge_contextvars, _to_log_call], logger_factory=structlog.stdlib.LoggerFactory()
     )
-
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)
 
 
 def _to_log_call(_: Any, __: str, event: MutableMapping[str, Any]) -> dict[str, Any]:
@@ -218,7 +226,7 @@ class LineHandler(logging.Handler):
             fields["trace_id"] = get_trace_id(context.traceparent)
         fields |= _get_call_fields(event["_record"])
         if "key" in fields and not self._plain_keys:
-            fields["key"] = hash_key(str(fields["key"]))
+            fields["key"] = hash_key(fields["key"])
 
         line = {name: event[name] for name in ("time", "level", "logger")} | {"message": event["event"]}
         line |= {name: value for name, value in fields.items() if value != ""}
@@ -233,7 +241,7 @@ class LineHandler(logging.Handler):
         if logger == _announcements.name:
             return message
 
-        fields = "".join(f" {name}={_quote(str(value))}" for name, value in line.items())
+        fields = "".join(f" {_escape(name)}={_quote(str(value))}" for name, value in line.items())
         label = f"{level.upper():7}"
         if self._use_color:
             label = f"{_LEVEL_COLORS.get(level, '')}{label}{_RESET}"
@@ -281,13 +289,19 @@ class LineHandler(logging.Handler):
 
 def _get_call_fields(record: logging.LogRecord) -> dict[str, Any]:
     """Return the fields of a log call: those of `log_fields`, and a plugin's fields as JSON without secrets."""
-    extras = {name: value for name, value in vars(record).items() if name not in _NO_EXTRAS}
-    if isinstance(extras.get("fields"), _OwnFields):
+    extras = {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
+    if isinstance(extras.get("fields"), _CoreFields):
         return dict(extras["fields"])
 
+    if isinstance(extras.get("fields"), dict):  # the form that earlier releases expected
+        extras |= extras.pop("fields")
     extras |= getattr(record, "_event", {})
+
+    key = extras.get("key")
     extras = redact_all(json.loads(json.dumps(extras, default=str, skipkeys=True), parse_constant=str))
-    return {f"{name}_" if name in _OWN_FIELDS else name: value for name, value in extras.items()}
+    if "key" in extras:
+        extras["key"] = str(key)  # redaction would change its digest
+    return {f"{name}_" if name in _RESERVED_NAMES else name: value for name, value in extras.items()}
 
 
 def _redact_line(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:

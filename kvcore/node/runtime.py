@@ -496,7 +496,7 @@ async def _open_components(
     tracer = None
     exporter = settings.tracing.exporter
     if exporter is not None:
-        tracer = await plugins.open(stack, "tracing", exporter, resolved.tracing, clock.tag)
+        tracer = await plugins.open_component(stack, "tracing", exporter, resolved.tracing, clock.tag)
 
     tasks = BackgroundTasks(stack, metrics)
     migration = Migration()
@@ -552,7 +552,7 @@ async def _open_tiers(
         factory = plugins.choose(kind, settings.backend)
         # Backends share the tracker so that they never mix the data of two stores: see `kvcore.backends.identity`.
         arguments = [tracker] if has_identity and Capability.IDENTITY in factory.capabilities else []
-        backend = await plugins.open(stack, kind, settings.backend, resolved.backends[kind], *arguments)
+        backend = await plugins.open_component(stack, kind, settings.backend, resolved.backends[kind], *arguments)
         tiers[kind] = Tier(
             kind,
             plugins.wrap_store(backend, resolved) if kind == "store" else backend,

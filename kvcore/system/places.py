@@ -35,4 +35,5 @@ def locate(function: object) -> str:
 
     function = inspect.unwrap(function)
     code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)  # type: ignore[operator]  # it is callable
-    return f" (at {code.co_filename}:{code.co_firstlineno})" if code else ""
+    is_inherited = str(getattr(function, "__module__", None)).partition(".")[0] in _CALLERS
+    return f" (at {code.co_filename}:{code.co_firstlineno})" if code and not is_inherited else ""

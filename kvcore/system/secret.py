@@ -144,7 +144,7 @@ def redact_all(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **redact_all(msgspec.structs.asdict(value)))
     if isinstance(value, dict):
-        return {name: redact_all(item) for name, item in value.items()}
+        return {redact_all(name): redact_all(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(map(redact_all, value))
     return redact(value) if isinstance(value, str) else value

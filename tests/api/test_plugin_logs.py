@@ -10,7 +10,7 @@ from deploy.servers.nodes import NodeProcess
 
 TOKEN = "Tk-93hf72Lq"  # noqa: S105 - an example
 PLUGIN = """
-import logging, msgspec, structlog
+import logging, threading, msgspec, structlog
 import some_library, orders_helper
 from kvcore.plugin import Secret, hookimpl
 
@@ -37,6 +37,9 @@ def kvcore_lifespan(plugin_settings):
         raise ConnectionError("refused")
     except OSError:
         structlog.get_logger().exception("failed")
+    thread = threading.Thread(target=int, args=[token])
+    thread.start()
+    thread.join()
     print("printed")
 """
 MODULE = "import logging\ndef work(): logging.getLogger('{0}').debug('{0}')"
@@ -95,4 +98,5 @@ def test_a_line_has_its_fields(events: dict[str, Any]) -> None:
 def test_no_line_has_the_secret(lines: list[str], events: dict[str, Any]) -> None:
     """By default, structlog would show the local variables in a traceback."""
     assert events["failed"]["exception"].endswith("ConnectionError: refused")
+    assert events["a thread has crashed"]["exception"].endswith("'******'")
     assert TOKEN not in "".join(lines)

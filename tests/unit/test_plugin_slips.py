@@ -47,6 +47,9 @@ BUGS = {
     "async": "@hookimpl  # here\nasync def kvcore_lifespan(): yield",
     "annotation": "class Bad(msgspec.Struct):\n    a: list['Missing']\n@hookimpl  # here\ndef kvcore_settings(): return Bad",
     "route": "@get('/a')  # here\nasync def a(untyped) -> str: ...\n@hookimpl\ndef kvcore_routes(): return [a]",
+    "no yield": "@hookimpl  # here\n@contextlib.contextmanager\ndef kvcore_lifespan(): ...",
+    "sync job": "def job(): ...  # here\n@hookimpl\ndef kvcore_lifespan(context): context.start_task(job)",
+    "no encode": "class A(StoreWrapper):\n    def decode(*_): ...\n@hookimpl  # here\ndef kvcore_wrap_store(): return A",
     "lifespan": "@hookimpl\n@contextlib.asynccontextmanager\nasync def kvcore_lifespan():\n    raise RequestError('a')  # here\n    yield",
 }
 UNPROTECTED = {
@@ -121,7 +124,7 @@ def test_any_collection_of_scopes_works(scopes: Any) -> None:
 WRONG: Any = Grant
 RESULTS: dict[str, Callable[[], object]] = {
     "scopes text": lambda: WRONG("guest", "wiki-admin forum:write"),
-    "scopes dict": lambda: WRONG("guest", {"write": False}),
+    "scopes dict": lambda: WRONG("guest", {"read": True, "write": None}),
     "scopes iterator": lambda: WRONG("guest", iter(["write"])),
     "prefixes text": lambda: WRONG("guest", {"write"}, ""),
     "name number": lambda: WRONG(7, {"write"}),

@@ -36,7 +36,7 @@ async def open_authenticator(
         return
 
     async with AsyncExitStack() as stack:
-        yield await plugins.open(stack, "auth", mode, resolved.authentication, on_error)
+        yield await plugins.open_component(stack, "auth", mode, resolved.authentication, on_error)
 
 
 def build_token_authenticator(

@@ -84,7 +84,7 @@ class _Context(PluginContext):
                 await asyncio.sleep(delay_s)  # a process also starts while its store is down
 
         self._lifespan.followers.append(follower)
-        self.start_task(follower.run)
+        self._lifespan.start_task(follower.run, handle)
 
 
 class Lifespan(Collector):
@@ -141,12 +141,12 @@ class Lifespan(Collector):
         self._metrics.registry.register(self)
         self._main = self._create_task(self._run(managers))
 
-    def start_task(self, job: Callable[[], Awaitable[None]]) -> None:
-        """See `PluginContext.start_task`."""
+    def start_task(self, job: Callable[[], Awaitable[None]], function: object = None) -> None:
+        """See `PluginContext.start_task`. If the job is kvcore's own, `function` is what it calls in the plugin."""
         if not callable(job):
             raise TypeError("start_task takes an async function: write start_task(job), not start_task(job())")
 
-        task = self._create_task(self._supervise(job))
+        task = self._create_task(self._supervise(job, function or job))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -203,7 +203,7 @@ class Lifespan(Collector):
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    async def _supervise(self, job: Callable[[], Awaitable[None]]) -> None:
+    async def _supervise(self, job: Callable[[], Awaitable[None]], function: object) -> None:
         """Call a job until it returns. Each failure before a recovery doubles the delay before the next call."""
         loop = asyncio.get_running_loop()
         task = cast("asyncio.Task[None]", asyncio.current_task())
@@ -219,7 +219,7 @@ class Lifespan(Collector):
                     raise
                 has_failed_recently = task in self._failures  # `_report` adds the task, and a recovery removes it
                 delay_s = min(2 * delay_s, _MAX_RESTART_DELAY_S) if has_failed_recently else 1.0
-                self._report(task, "a task", error)
+                self._report(task, "a task", error, function)
             else:
                 self._failures.pop(task, None)
                 return
@@ -230,11 +230,12 @@ class Lifespan(Collector):
                 return
             await asyncio.sleep(delay_s)  # a task that crashes at once must not take all CPU time
 
-    def _report(self, key: object, subject: str, error: BaseException) -> None:
+    def _report(self, key: object, subject: str, error: BaseException, function: object = None) -> None:
         # Anybody may read /health, so the message of the error goes only to the log.
         self._failures[key] = f"{subject} failed with {type(error).__name__}, see the log"
         traceback = None if isinstance(error, KvcoreError) else error
-        logger.error("the plugin %r: %s failed: %s", self.plugin, subject, describe_error(error), exc_info=traceback)
+        reason = describe_error(error, function if traceback else None)
+        logger.error("the plugin %r: %s failed: %s", self.plugin, subject, reason, exc_info=traceback)
         if not isinstance(error, UnavailableError):
             self._metrics.task_crashes.labels(f"plugin {self.plugin}").inc()
 
@@ -281,7 +282,8 @@ async def run_lifespans(
             if isinstance(error, SettingsError):
                 raise SettingsError(f"the plugin {lifespan.plugin!r}: {error}") from error
             if error is not None:
-                message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {describe_error(error)}"
+                reason = describe_error(error, plugins.get_hook(lifespan.plugin, "kvcore_lifespan"))
+                message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {reason}"
                 raise PluginError(redact(message)) from error
 
         yield lifespans

@@ -58,7 +58,7 @@ class BackgroundServer:
         """
         plugins = self._plugins
         if extra:
-            replaced = {*extra, *map(self._plugins.get_name, extra.values())}
+            replaced = {*extra, *map(self._plugins.get_plugin_name, extra.values())}
             installed = [point for point in entry_points(group=GROUP) if point.name not in replaced]
             plugins = load_plugins(installed, extra={**_OWN_PLUGINS, **extra}.items())
 

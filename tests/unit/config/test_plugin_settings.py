@@ -1,19 +1,22 @@
 """The tables in `[plugins]` work like all other settings."""
 
+import os
 from dataclasses import dataclass
+from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Generic, NotRequired, TypedDict, TypeVar
+from typing import Any, ClassVar, Generic, NotRequired, TypedDict, TypeVar
 
 import msgspec
 import pytest
 
 from kvcore.config import ResolvedSettings, describe, resolve, resolve_mapping
 from kvcore.errors import PluginError
-from kvcore.plugin import Secret, SettingsError, hookimpl, load_plugin_settings
+from kvcore.plugin import AuthenticatorFactory, Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.secret import redact
+from tests.support.kvctl import kvctl
 
 
 class HookSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -154,6 +157,7 @@ class Pair(msgspec.Struct, Generic[T], frozen=True, array_like=True):
 class Range:
     """A record that is no Struct."""
 
+    unit: ClassVar[str] = "m"
     low: int = 0
     high: int = 0
 
@@ -163,6 +167,16 @@ class Labels(TypedDict):
 
     team: str
     zone: NotRequired[int]
+
+
+class Server(msgspec.Struct):
+    """A Struct that derives a member."""
+
+    port: int = 25
+    url: str = ""
+
+    def __post_init__(self) -> None:
+        self.url = self.url or f"mail:{self.port}"
 
 
 class Various(msgspec.Struct, frozen=True, kw_only=True):
@@ -175,6 +189,8 @@ class Various(msgspec.Struct, frozen=True, kw_only=True):
     labels: Labels | None = None
     names: dict[int, str] = {}
     address: IPv4Address | None = None
+    server: Server = msgspec.field(default_factory=Server)
+    prices: dict[str, Decimal] = {}
     text: str = ""
     key: Secret | None = None
     key_file: Path | None = None
@@ -202,6 +218,7 @@ def resolve_various(tmp_path: Path) -> Any:
         ('hooks = [{api_token_file = "FOLDER/token"}]', Various(hooks=[Hook(Secret("from-a-file"))])),
         ('hooks = [{apiToken = "t"}]', Various(hooks=[Hook(Secret("t"))])),
         ("pair.second = 7", Various(pair=Pair(1, 7))),
+        ("server.port = 9", Various(server=Server(9, "mail:9"))),
         ("pair = [3, 4]", Various(pair=Pair(3, 4))),
         ("range.high = 7", Various(range=Range(1, 7))),
         ('labels = {team = "a", zone = 1}', Various(labels={"team": "a", "zone": 1})),
@@ -257,3 +274,37 @@ def test_the_table_of_an_authenticator_that_is_not_chosen_is_reported(caplog: py
     """Without `auth.mode`, the node does not ask for these tokens."""
     resolve_mapping(load_plugins(), {"auth": {"jwt": {"issuer": "https://id.example"}}})
     assert caplog.messages == ["ignoring the table [auth.jwt]: to use it, set auth.mode = 'jwt'"]
+
+
+def test_a_number_in_json_keeps_its_digits(resolve_various: Any) -> None:
+    """A password in the key of a dict is hidden too."""
+    resolved = resolve_various(prices='{"https://shop:in-key-4711@a/": 0.12345678901234567890}')
+    assert resolved.flatten()["plugins.various.prices"] == {"https://shop:******@a/": "0.12345678901234567890"}
+
+
+class Nested(msgspec.Struct, kw_only=True):
+    """The settings of an authenticator, with a nested table between two settings."""
+
+    url: str = msgspec.field(default_factory=lambda: os.environ["NOT_SET"])
+    pair: Pair[int]
+    timeout_s: float = 1
+
+
+def test_the_template_is_valid_with_a_nested_table(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its empty tables have no effect. A default is not needed if the user gives the value."""
+    factory = AuthenticatorFactory(name="nested", settings=Nested, open=lambda *_: NotImplemented)
+    plugins = load_plugins(extra=[("nested", SimpleNamespace(kvcore_authenticators=hookimpl(lambda: [factory])))])
+    file = tmp_path / "kvcore.toml"
+    with monkeypatch.context() as patch:
+        patch.setattr("kvcore.registry.load_plugins", lambda: plugins)
+        patch.setenv("NOT_SET", "https://shop:in-default-4711@a/")
+        assert kvctl("config", "init", file).exit_code == 0
+    assert "in-default-4711" not in file.read_text()
+
+    resolve(plugins, file=file, environment={})
+    assert caplog.messages == []
+
+    flags = {"auth.mode": "nested", "auth.nested.url": "u", "auth.nested.pair": "[1, 2]"}
+    assert resolve(plugins, file=file, environment={}, flags=flags).authentication == Nested(url="u", pair=Pair(1, 2))
