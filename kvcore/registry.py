@@ -255,7 +255,7 @@ class PluginRegistry:
             factory.open.load()
         return factory
 
-    async def open_component(self, stack: AsyncExitStack, section: Section, name: str, *arguments: object) -> Any:
+    async def open_component(self, stack: AsyncExitStack, section: Section, name: str, *arguments: Any) -> Any:
         """Open what a factory provides, and leave the closing to `stack`. The factory's own errors pass through.
 
         Raises:

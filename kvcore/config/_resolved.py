@@ -152,6 +152,10 @@ def _plugin_tables(plugins: PluginRegistry, tree: Tree) -> dict[str, msgspec.Str
     }
 
 
-def _convert_plugin_settings(tree: Tree, table: str, name: str, struct: type[msgspec.Struct], reason: str) -> Any:
+def _convert_plugin_settings(
+    tree: Tree, table: str, name: str, struct: type[msgspec.Struct], reason: str
+) -> msgspec.Struct:
     """Return the settings in a plugin's table. `reason` says who needs them."""
-    return build_record(struct, tree.get(table, {}).get(name, {}), (table, name), advice=f"; set it, {reason}")
+    members = tree.get(table, {}).get(name, {})
+    settings: msgspec.Struct = build_record(struct, members, (table, name), advice=f"; set it, {reason}")
+    return settings

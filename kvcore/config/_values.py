@@ -142,9 +142,10 @@ def _get_chosen_members(default: Any) -> dict[str, Any]:
 
     The other members are left out, because `__post_init__` may have derived them, such as a URL from the port.
     """
-    members = {field.name: getattr(default, field.name) for field in list_fields(type(default))}
+    class_: Any = type(default)
+    members = {field.name: getattr(default, field.name) for field in list_fields(class_)}
     try:
-        plain = type(default)()
+        plain = class_()
     except Exception:  # noqa: BLE001 - it has required fields, or a plugin's code refuses these values
         return members
     return {name: value for name, value in members.items() if value != getattr(plain, name)}
@@ -171,6 +172,7 @@ class _Converter:
             member = table[name]
             source = _get_source(value)
 
+            content: Any
             if isinstance(member, dict):
                 content = self.convert_members(member, _require_table(member, value, (*path, name)), (*path, name))
             elif is_struct(member.type) and getattr(value, "raw", None) == {} and path[0] != "plugins":

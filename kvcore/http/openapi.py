@@ -159,7 +159,7 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
 def _build_schemas(types: Iterable[Any]) -> dict[str, Schema]:
     """Return the schemas of types by name."""
     _, components = msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")
-    schemas = _adapt_for_generators(components)
+    schemas: dict[str, Schema] = _adapt_for_generators(components)
     for schema in schemas.values():
         if "description" in schema:
             schema["description"] = inspect.cleandoc(schema["description"])

@@ -34,6 +34,6 @@ def locate(function: object) -> str:
         return ""
 
     function = inspect.unwrap(function)
-    code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)  # type: ignore[operator]  # it is callable
+    code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)
     is_inherited = str(getattr(function, "__module__", None)).partition(".")[0] in _CALLERS
     return f" (at {code.co_filename}:{code.co_firstlineno})" if code and not is_inherited else ""

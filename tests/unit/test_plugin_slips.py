@@ -144,7 +144,7 @@ async def test_a_wrong_grant_allows_nothing(slip: str, caplog: pytest.LogCapture
     plugins = load_plugins(extra=[("slip", SimpleNamespace(kvcore_authenticators=hookimpl(lambda: [factory])))])
 
     async with open_node(resolve_mapping(plugins, {"profile": "memory", "auth": {"mode": "slip"}}), plugins) as node:
-        app = build_app(node, plugins)
+        app: Any = build_app(node, plugins)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
             assert (await client.put("/kv/a", content=b"1")).status_code == 503
         with pytest.raises(UnavailableError):

@@ -141,7 +141,9 @@ def test_kvctl_names_a_plugin_whose_hook_stops_the_start(monkeypatch: pytest.Mon
     assert "greeting" in kvctl("--help").stdout
     listing = json.loads(kvctl("plugins", "--json").stdout)
     assert [plugin["name"] for plugin in listing["plugins"]] == ["plugin-0", "plugin-1"]
-    assert [broken["reason"] for broken in listing["broken"]] == ["kvcore_stores: RuntimeError: no stores today"]
+    place = f"{__file__}:{FailingPlugin.kvcore_stores.__code__.co_firstlineno + 2}"
+    (broken,) = listing["broken"]
+    assert broken["reason"] == f"kvcore_stores: RuntimeError: no stores today (at {place})"
     result = kvctl("config", "check")
     assert result.exit_code == 1, result.output
     assert "'plugin-1'" in result.stderr
