@@ -4,6 +4,10 @@
 #   severity: warning    have a look within the working day
 #
 # Some thresholds depend on a setting, which a comment names. If you change the setting, change the threshold too.
+#
+# A rate stays above 0 for the length of its range after the last event. With [5m] and `for: 5m`, a fault of 30 seconds would
+# raise an alert when it has long been over. So a rule about the present looks back only two minutes. That is the shortest
+# range that holds two samples if Prometheus scrapes once a minute.
 
 groups:
   - name: kvcore-processes
@@ -34,7 +38,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcoreworkerdown
 
       - alert: KvcoreMetricsMissing
-        expr: up{job=~"kvcore-.*"} == 1 unless on (job, instance) kvcore_build_info
+        expr: up{job=~"kvcore-node|kvcore-worker"} == 1 unless on (job, instance) kvcore_build_info
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -50,14 +54,17 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorenotready
 
       - alert: KvcoreRestarting
-        expr: changes(process_start_time_seconds{job=~"kvcore-.*"}[30m]) > 2
+        expr: changes(process_start_time_seconds{job=~"kvcore-node|kvcore-worker"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} started {{ $value }} times within half an hour"
           runbook_url: docs/operate/alerts.md#kvcorerestarting
 
       - alert: KvcoreTaskCrashed
-        expr: increase(kvcore_task_crashes_total[15m]) > 0
+        # The counter of a plugin's task appears only with the first crash, so increase() misses that crash.
+        expr: >-
+          increase(kvcore_task_crashes_total[15m]) > 0
+          or (kvcore_task_crashes_total > 0 unless last_over_time(kvcore_task_crashes_total[1h] offset 15m))
         labels: {severity: warning}
         annotations:
           summary: The background task {{ $labels.task }} of {{ $labels.instance }} has crashed
@@ -73,7 +80,7 @@ groups:
 
       - alert: KvcoreMemory
         # More than a process can use with the default limits: docs/deploy/capacity.md
-        expr: process_resident_memory_bytes{job=~"kvcore-.*"} > 1.5 * 2 ^ 30
+        expr: process_resident_memory_bytes{job=~"kvcore-node|kvcore-worker"} > 1.5 * 2 ^ 30
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -81,7 +88,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorememory
 
       - alert: KvcoreFilesRunningOut
-        expr: process_open_fds{job=~"kvcore-.*"} / process_max_fds{job=~"kvcore-.*"} > 0.8
+        expr: process_open_fds{job=~"kvcore-node|kvcore-worker"} / process_max_fds{job=~"kvcore-node|kvcore-worker"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -106,7 +113,8 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorefilebroken
 
       - alert: KvcoreAuthFileBroken
-        expr: increase(kvcore_auth_file_errors_total[1h]) > 0
+        # The counter says which kind of file broke, and the gauge says when it has been repaired.
+        expr: increase(kvcore_auth_file_errors_total[1h]) > 0 unless on (job, instance) kvcore_broken_files == 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot read its changed file of tokens or keys, and still uses the old content"
@@ -132,36 +140,44 @@ groups:
           sum_over_time(kvcore:failed_operations:rate5m[1h]) / sum_over_time(kvcore:operations:rate5m[1h]) > 14.4 * 0.001
           and kvcore:failed_operations:rate5m / kvcore:operations:rate5m > 14.4 * 0.001
           and avg_over_time(kvcore:operations:rate5m[1h]) > 0.1
+          and (
+            sum(rate(kvcore_http_request_duration_seconds_count{status=~"5..", status!="501"}[2m])) > 0
+            or sum(rate(kvcore_batch_operations_total{status=~"5..", status!="501"}[2m])) > 0
+          )
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of all operations failed in the last hour, and they still fail"
           runbook_url: docs/operate/alerts.md#kvcorerequestsfailing
+      # The next two alerts use `offset` to ask whether the failures have lasted. With `for`, they would either begin long after
+      # a single outage, or miss failures that come in bursts.
       - alert: KvcoreRequestsFailingForHours
         expr: >-
           sum_over_time(kvcore:failed_operations:rate5m[6h]) / sum_over_time(kvcore:operations:rate5m[6h]) > 6 * 0.001
           and sum_over_time(kvcore:failed_operations:rate5m[30m]) / sum_over_time(kvcore:operations:rate5m[30m]) > 6 * 0.001
+          and sum_over_time(kvcore:failed_operations:rate5m[30m] offset 15m) / sum_over_time(kvcore:operations:rate5m[30m] offset 15m) > 6 * 0.001
+          and kvcore:failed_operations:rate5m / kvcore:operations:rate5m > 0.001
           and avg_over_time(kvcore:operations:rate5m[6h]) > 0.1
-        for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all operations failed in the last six hours, and they still fail"
+          summary: "{{ $value | humanizePercentage }} of all operations failed in the last six hours, and some in the last five minutes"
           runbook_url: docs/operate/alerts.md#kvcorerequestsfailingforhours
       - alert: KvcoreRequestsFailingForDays
         expr: >-
           sum_over_time(kvcore:failed_operations:rate5m[3d]) / sum_over_time(kvcore:operations:rate5m[3d]) > 0.001
           and sum_over_time(kvcore:failed_operations:rate5m[6h]) / sum_over_time(kvcore:operations:rate5m[6h]) > 0.001
+          and sum_over_time(kvcore:failed_operations:rate5m[6h] offset 1h) / sum_over_time(kvcore:operations:rate5m[6h] offset 1h) > 0.001
+          and kvcore:failed_operations:rate5m > 0
           and avg_over_time(kvcore:operations:rate5m[3d]) > 0.1
-        for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all operations failed in the last three days, and some still fail"
+          summary: "{{ $value | humanizePercentage }} of all operations failed in the last three days, and some in the last five minutes"
           runbook_url: docs/operate/alerts.md#kvcorerequestsfailingfordays
 
       - alert: KvcoreSlow
         expr: >-
-          histogram_quantile(0.99, sum by (operation, le) (rate(kvcore_http_request_duration_seconds_bucket{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue"}[5m]))) > 1
-          and sum by (operation) (rate(kvcore_http_request_duration_seconds_count[5m])) > 1
+          histogram_quantile(0.99, sum by (operation, le) (rate(kvcore_http_request_duration_seconds_bucket{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue"}[2m]))) > 1
+          and sum by (operation) (rate(kvcore_http_request_duration_seconds_count[2m])) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -169,7 +185,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcoreslow
 
       - alert: KvcoreChangesLate
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvcore_change_delay_seconds_bucket[5m]))) > 5
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvcore_change_delay_seconds_bucket[2m]))) > 5
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -177,7 +193,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorechangeslate
 
       - alert: KvcoreAtLimit
-        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|bulk-requests|waiting-readers|watchers|buffered-bytes"}[5m])) > 0
+        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|bulk-requests|waiting-readers|watchers|buffered-bytes"}[2m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -185,7 +201,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcoreatlimit
 
       - alert: KvcoreRateLimited
-        expr: sum by (limit) (rate(kvcore_http_limited_total{limit=~"address-rate|token-rate|token-watchers"}[5m])) > 1
+        expr: sum by (limit) (rate(kvcore_http_limited_total{limit=~"address-rate|token-rate|token-watchers"}[2m])) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -205,13 +221,17 @@ groups:
 
   - name: kvcore-tiers
     rules:
-      # An open breaker counts only while it is tried again: without requests, it stays open after the tier has recovered.
+      # A process finds a tier down in two ways. A node checks each tier at every scrape, so kvcore_cluster_tier_up needs no traffic.
+      # A circuit breaker also covers workers, and a server that passes the check but fails other calls. An open breaker counts
+      # only while it is tried again, because its state is out of date otherwise.
       - alert: KvcoreCacheDown
         # A process that is not ready still waits for its store, and does not use the cache until then.
         expr: >-
           count by (tier) (
-            kvcore_breaker_open{tier="cache"} == 1
-            and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0
+            (
+              kvcore_cluster_tier_up{tier="cache"} == 0
+              or (kvcore_breaker_open{tier="cache"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[2m]) > 0)
+            )
             unless on (job, instance) kvcore_ready == 0
           ) > 0
         for: 2m
@@ -222,11 +242,13 @@ groups:
 
       - alert: KvcoreInvalidationLag
         # Above cache.max_staleness_s, 5 s by default, a node reads every key from the store.
-        # While the store is down, no node can read its change log, and KvcoreStoreDown reports that.
+        # No process can confirm the cache while the cache or the store is down, and those outages have their own alerts.
+        # Workers do not export kvcore_cluster_tier_up, so the finding of any node counts for all processes.
         expr: >-
           (
             kvcore_cache_invalidation_lag_seconds
             unless on (job, instance) (kvcore_breaker_open{tier="store"} == 1 or kvcore_ready == 0)
+            unless on () kvcore_cluster_tier_up{tier=~"cache|store"} == 0
           ) > 4
         for: 2m
         labels: {severity: warning}
@@ -236,7 +258,7 @@ groups:
 
       - alert: KvcoreCacheRepairs
         # A single crash causes a burst of repairs, which needs no attention.
-        expr: sum(rate(kvcore_cache_repairs_total[5m])) > 0.1
+        expr: sum(rate(kvcore_cache_repairs_total[2m])) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -255,8 +277,10 @@ groups:
         # A process that is not ready still waits for its store, and does not use the queue until then.
         expr: >-
           count by (tier) (
-            kvcore_breaker_open{tier="queue"} == 1
-            and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0
+            (
+              kvcore_cluster_tier_up{tier="queue"} == 0
+              or (kvcore_breaker_open{tier="queue"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[2m]) > 0)
+            )
             unless on (job, instance) kvcore_ready == 0
           ) > 0
         for: 2m
@@ -266,11 +290,15 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorequeuedown
 
       - alert: KvcoreStoreDown
-        expr: count by (tier) (kvcore_breaker_open{tier="store"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
+        expr: >-
+          count by (tier) (
+            kvcore_cluster_tier_up{tier="store"} == 0
+            or (kvcore_breaker_open{tier="store"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[2m]) > 0)
+          ) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Processes that cannot reach the store: {{ $value }}. Only cached keys can be read; accepted writes wait in the queue"
+          summary: "Processes that cannot read from the store or cannot write to it: {{ $value }}"
           runbook_url: docs/operate/alerts.md#kvcorestoredown
 
       - alert: KvcoreServerDanger
@@ -283,9 +311,9 @@ groups:
 
       - alert: KvcoreBackendErrors
         expr: >-
-          sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count{outcome=~"unavailable|timeout|fault"}[5m]) unless on (job, instance) kvcore_ready == 0)
-          / sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[5m])) > 0.05
-          and sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[5m])) > 0.1
+          sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count{outcome=~"unavailable|timeout|fault"}[2m]) unless on (job, instance) kvcore_ready == 0)
+          / sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[2m])) > 0.05
+          and sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[2m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -304,16 +332,21 @@ groups:
         expr: sum(increase(kvcore_history_dropped_bytes_total[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: The history is full, so new versions of keys are not recorded
+          summary: The history was full within the last hour, so some versions of keys were not recorded
           runbook_url: docs/operate/alerts.md#kvcorehistoryfull
 
   - name: kvcore-queue
     rules:
       - alert: KvcoreNoWorker
-        # Nodes reach the queue, and no process sees a consumer.
+        # A ready node reaches the queue, and no worker sees a consumer. Only nodes can vouch for the queue, because a worker's
+        # breaker stays closed while the queue is down. If Prometheus reaches no worker, the nodes say whether workers run.
         expr: >-
-          count(kvcore_breaker_open{tier="queue"} == 0) > 0
-          unless on () (max(kvcore_queue_consumers{channel="writes"}) > 0)
+          count(
+            kvcore_breaker_open{job="kvcore-node", tier="queue"} == 0
+            unless on (job, instance) (kvcore_cluster_tier_up{tier="queue"} == 0 or kvcore_ready == 0)
+          ) > 0
+          unless on () kvcore_queue_consumers{channel="writes"} > 0
+          unless on () (kvcore_cluster_processes{role="worker", status=~"healthy|degraded"} > 0 unless on () up{job="kvcore-worker"} == 1)
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -329,7 +362,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorelagoldest
 
       - alert: KvcoreLagHigh
-        expr: histogram_quantile(0.99, sum by (le) (rate(kvcore_lag_seconds_bucket[5m]))) > 10
+        expr: histogram_quantile(0.99, sum by (le) (rate(kvcore_lag_seconds_bucket[2m]))) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -339,7 +372,7 @@ groups:
       - alert: KvcoreQueueGrowing
         expr: >-
           max(kvcore_queue_messages{channel="writes", state="waiting"}) > 1000
-          and deriv(max(kvcore_queue_messages{channel="writes", state="waiting"})[15m:1m]) > 0
+          and max(kvcore_queue_messages{channel="writes", state="waiting"}) > max(kvcore_queue_messages{channel="writes", state="waiting"} offset 2m)
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -366,7 +399,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The queue {{ $labels.queue }} runs on only {{ $value }} of 3 RabbitMQ nodes"
+          summary: "Only {{ $value }} of 3 RabbitMQ nodes report a replica of the queue {{ $labels.queue }}"
           runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
 
       - alert: KvcoreQueueReplicasUnknown
@@ -398,7 +431,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcoremutationsrejected
 
       - alert: KvcoreWritesPastQueue
-        expr: sum(rate(kvcore_writes_queue_bypassed_total[5m]) unless on (job, instance) kvcore_ready == 0) > 0
+        expr: sum(rate(kvcore_writes_queue_bypassed_total[2m]) unless on (job, instance) kvcore_ready == 0) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -406,7 +439,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorewritespastqueue
 
       - alert: KvcoreRefreshesDeferred
-        expr: sum(increase(kvcore_refreshes_deferred_total[10m])) > 0
+        expr: sum(increase(kvcore_refreshes_deferred_total[10m])) and sum(rate(kvcore_refreshes_deferred_total[2m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

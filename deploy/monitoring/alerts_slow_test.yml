@@ -13,9 +13,9 @@ tests:
         values: '0+25x2400 60000+100x1200'
     alert_rule_test:
       - {eval_time: 80h, alertname: KvcoreRequestsFailingForDays, exp_alerts: []}
-      - {eval_time: 104h30m, alertname: KvcoreRequestsFailingForDays, exp_alerts: []}
+      - {eval_time: 103h30m, alertname: KvcoreRequestsFailingForDays, exp_alerts: []}
     promql_expr_test:
-      - eval_time: 106h
+      - eval_time: 105h
         expr: count(ALERTS{alertname="KvcoreRequestsFailingForDays", alertstate="firing"})
         exp_samples: [{value: 1}]
 
@@ -31,5 +31,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "0.2% of all operations failed in the last three days, and some still fail"
+              summary: "0.2% of all operations failed in the last three days, and some in the last five minutes"
               runbook_url: docs/operate/alerts.md#kvcorerequestsfailingfordays

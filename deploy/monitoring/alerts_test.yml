@@ -1,5 +1,5 @@
 # These tests pass on Prometheus 2 and 3. A range such as [5m] includes a sample that is exactly 5 minutes old only in Prometheus 2.
-# So keep samples less than half a range apart, allow an alert to begin one step earlier, and compare a summary only where
+# So keep samples at most half a range apart, allow an alert to begin one step earlier, and compare a summary only where
 # its value does not depend on that sample.
 rule_files:
   - alerts.yml
@@ -298,9 +298,9 @@ tests:
         values: '0+5x400 2008+8x150'
     alert_rule_test:
       - {eval_time: 400m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
-      - {eval_time: 535m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
+      - {eval_time: 520m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
     promql_expr_test:
-      - eval_time: 540m
+      - eval_time: 525m
         expr: count(ALERTS{alertname="KvcoreRequestsFailingForHours", alertstate="firing"})
         exp_samples: [{value: 1}]
 
@@ -316,7 +316,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "0.8% of all operations failed in the last six hours, and they still fail"
+              summary: "0.8% of all operations failed in the last six hours, and some in the last five minutes"
               runbook_url: docs/operate/alerts.md#kvcorerequestsfailingforhours
 
   # Does not fire if all requests take less than a second.
@@ -369,7 +369,7 @@ tests:
         values: '0+60x20 1200+120x40'
     alert_rule_test:
       - {eval_time: 20m, alertname: KvcoreRateLimited, exp_alerts: []}
-      - {eval_time: 37m, alertname: KvcoreRateLimited, exp_alerts: []}
+      - {eval_time: 36m, alertname: KvcoreRateLimited, exp_alerts: []}
       - eval_time: 38m
         alertname: KvcoreRateLimited
         exp_alerts:
@@ -484,7 +484,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, tier: store}
             exp_annotations:
-              summary: "Processes that cannot reach the store: 1. Only cached keys can be read; accepted writes wait in the queue"
+              summary: "Processes that cannot read from the store or cannot write to it: 1"
               runbook_url: docs/operate/alerts.md#kvcorestoredown
 
   # Fires above 5 %, and does not count calls that were refused because the tier was busy.
@@ -587,8 +587,8 @@ tests:
         values: '0+1000x60'
     alert_rule_test:
       - {eval_time: 20m, alertname: KvcoreLagHigh, exp_alerts: []}
-      - {eval_time: 32m, alertname: KvcoreLagHigh, exp_alerts: []}
-      - eval_time: 33m
+      - {eval_time: 30m, alertname: KvcoreLagHigh, exp_alerts: []}
+      - eval_time: 32m
         alertname: KvcoreLagHigh
         exp_alerts:
           - exp_labels: {severity: warning}
@@ -605,8 +605,8 @@ tests:
       - series: 'kvcore_change_delay_seconds_bucket{job="kvcore-node", instance="node-1:8000", le="+Inf"}'
         values: '0+1000x60'
     alert_rule_test:
-      - {eval_time: 32m, alertname: KvcoreChangesLate, exp_alerts: []}
-      - eval_time: 33m
+      - {eval_time: 30m, alertname: KvcoreChangesLate, exp_alerts: []}
+      - eval_time: 32m
         alertname: KvcoreChangesLate
         exp_alerts:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
@@ -621,13 +621,13 @@ tests:
         values: '30000-100x60 24000+100x60'
     alert_rule_test:
       - {eval_time: 60m, alertname: KvcoreQueueGrowing, exp_alerts: []}
-      - {eval_time: 77m, alertname: KvcoreQueueGrowing, exp_alerts: []}
-      - eval_time: 79m
+      - {eval_time: 71m, alertname: KvcoreQueueGrowing, exp_alerts: []}
+      - eval_time: 72m
         alertname: KvcoreQueueGrowing
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "25800 messages wait in the queue, and the number is growing"
+              summary: "25100 messages wait in the queue, and the number is growing"
               runbook_url: docs/operate/alerts.md#kvcorequeuegrowing
 
   # Does not fire with few messages.
@@ -729,7 +729,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: The history is full, so new versions of keys are not recorded
+              summary: The history was full within the last hour, so some versions of keys were not recorded
               runbook_url: docs/operate/alerts.md#kvcorehistoryfull
 
   - interval: 1m
@@ -810,7 +810,7 @@ tests:
         exp_alerts:
           - exp_labels: {vhost: /, queue: kvcore.writes, severity: warning}
             exp_annotations:
-              summary: The queue kvcore.writes runs on only 2 of 3 RabbitMQ nodes
+              summary: Only 2 of 3 RabbitMQ nodes report a replica of the queue kvcore.writes
               runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
       - {eval_time: 6m, alertname: KvcoreQueueReplicasMissing, exp_alerts: []}
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 import yaml
+
+from tests.support.fixtures import require_tool
 
 MONITORING: Final = Path(__file__).parents[3] / "deploy" / "monitoring"
 
@@ -30,3 +33,10 @@ def alerts() -> dict[str, dict[str, Any]]:
 def jobs() -> set[str]:
     """Return the names of the jobs that Prometheus scrapes."""
     return {job["job_name"] for job in read("prometheus.yml")["scrape_configs"]}
+
+
+def promtool(*arguments: str | Path) -> None:
+    """Run promtool, which must find no error."""
+    executable = require_tool("promtool")
+    result = subprocess.run([executable, *arguments], check=False, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import subprocess
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -17,8 +16,7 @@ from prometheus_client import REGISTRY
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.metrics.types import LabelValues
 from tests.deploy.monitoring.expressions import expand_variables, parse_names
-from tests.deploy.monitoring.monitoring import MONITORING, jobs, rules
-from tests.support.fixtures import require_tool
+from tests.deploy.monitoring.monitoring import MONITORING, jobs, promtool, rules
 from tests.unit.http.nodes import serve_node
 
 TARGET_LABELS = {"job", "instance"}
@@ -107,13 +105,6 @@ def test_failures_of_every_operation_count(record: str) -> None:
     (pattern,) = [matcher.value for matcher in parse_names(expression).matchers if matcher.label == "operation"]
     for_clients = {name for name, tag in get_operation_tags().items() if tag not in ("operations", "administration")}
     assert set(pattern.split("|")) == (for_clients - {"listChanges"}) | {"none"}
-
-
-def promtool(*arguments: str | Path) -> None:
-    """Run promtool, which must find no error."""
-    executable = require_tool("promtool")
-    result = subprocess.run([executable, *arguments], check=False, capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow
