@@ -98,7 +98,7 @@ x-sentinel: &sentinel
 # The nodes must not depend on each other: after a stop of the whole cluster, no node becomes healthy until a second node runs.
 x-rabbitmq: &rabbitmq
   <<: *server
-  # The tests run on 4.2, but only the newest release line of RabbitMQ gets free fixes.
+  # The tests download 4.2, but only the newest release line of RabbitMQ gets free fixes.
   image: rabbitmq:4.3.8-management
   user: rabbitmq
   environment:
@@ -109,7 +109,9 @@ x-rabbitmq: &rabbitmq
     RABBITMQ_LOG_BASE: /tmp
     # Each scheduler takes memory, and by default there is one for each core of the machine.
     # rabbitmq.conf explains the limit of the log.
-    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 2:2 -kernel net_ticktime 10 -rabbit quorum_wal_max_size_bytes 32000000
+    # RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. Older versions refuse that timeout in rabbitmq.conf.
+    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: >-
+      +S 2:2 -kernel net_ticktime 10 -rabbit quorum_wal_max_size_bytes 32000000 -rabbit consumer_disconnected_timeout 5000
   mem_limit: 640m
   stop_grace_period: 60s
   command: [sh, /config/scripts/rabbitmq.sh]

@@ -25,6 +25,8 @@ _LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
 _MAX_LOG_BYTES = 32_000_000
 """Quorum queues hold their log in memory. RabbitMQ 4.2 reads this limit from `_CONF`, and 4.3 from `_LOG_LIMIT`."""
 _LOG_LIMIT = f"-rabbit quorum_wal_max_size_bytes {_MAX_LOG_BYTES}"
+_CONSUMER_TIMEOUT = "-rabbit consumer_disconnected_timeout 5000"
+"""RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. Older versions refuse this in `_CONF`."""
 
 _CONF = """\
 default_user = {username}
@@ -170,7 +172,7 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-                f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK} {_LOG_LIMIT}"
+                f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK} {_LOG_LIMIT} {_CONSUMER_TIMEOUT}"
             ),
             # By default, Erlang would bind the only scheduler of every node to the same core.
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",

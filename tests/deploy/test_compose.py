@@ -288,12 +288,30 @@ def test_compose_and_kubernetes_use_the_same_servers() -> None:
     ids=["compose", "local", "kubernetes", "trial"],
 )
 def test_the_log_of_rabbitmq_is_limited_in_both_versions(paths: list[str]) -> None:
-    """RabbitMQ 4.2 and 4.3 each ignore the setting of the other, and the tests can run only 4.2."""
+    """RabbitMQ 4.2 and 4.3 each ignore the setting of the other, and the tests download only 4.2."""
     text = "".join((ROOT / "deploy" / path).read_text(encoding="utf-8") for path in paths)
     text = re.sub(r"(?i)\{_?max_log_bytes\}", str(_MAX_LOG_BYTES), text)  # the local stack fills in a constant
 
     assert re.findall(r"(?:raft\.|-ra )wal_max_size_bytes[ =]+(\d+)", text) == ["32000000"]
     assert re.findall(r"quorum_wal_max_size_bytes[ ,]+(\d+)", text) == ["32000000"]
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "deploy/compose/docker-compose.yml",
+        "deploy/servers/rabbitmq.py",
+        "deploy/kubernetes/servers/rabbitmq.yaml",
+        "deploy/kubernetes/overlays/trial/servers.yaml",
+        "docs/deploy/bare-machines.md",
+    ],
+)
+def test_rabbitmq_gets_the_timeout_for_consumers_in_a_form_that_all_versions_accept(path: str) -> None:
+    """RabbitMQ 4.3 needs the timeout, and older versions do not start if it is a key of rabbitmq.conf."""
+    text = (ROOT / path).read_text(encoding="utf-8")
+
+    assert re.findall(r"(?:-rabbit |\{)consumer_disconnected_timeout,? (\d+)", text) == ["5000"]
+    assert not re.search(r"consumer_disconnected_timeout *=", text)
 
 
 def test_no_test_looks_for_files_above_the_repository() -> None:

@@ -14,8 +14,9 @@ spec:
       quorum_queue.continuous_membership_reconciliation.interval = 60000
       raft.wal_max_size_bytes = 32000000
     # Quorum queues hold their log in memory, 512 MiB by default. RabbitMQ 4.2 reads the limit above, and 4.3 this one.
+    # RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. Older versions refuse that timeout in additionalConfig.
     advancedConfig: |
-      [{rabbit, [{quorum_wal_max_size_bytes, 32000000}]}].
+      [{rabbit, [{quorum_wal_max_size_bytes, 32000000}, {consumer_disconnected_timeout, 5000}]}].
   resources:
     requests: {cpu: "1", memory: 4Gi}
     limits: {memory: 4Gi}

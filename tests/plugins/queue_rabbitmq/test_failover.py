@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from deploy.servers import RabbitCluster, ServerProcess
+from kvcore.backends.queue import Message
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
@@ -18,7 +19,7 @@ from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
-from tests.plugins.queue_rabbitmq.queue_operations import APPLIED, mutations
+from tests.plugins.queue_rabbitmq.queue_operations import APPLIED, connected_queue, drain, mutations, next_delivery
 
 pytestmark = pytest.mark.slow
 
@@ -100,6 +101,38 @@ async def test_losing_a_node_loses_no_confirmed_write(
         await load.wait_for_confirms()
         await asyncio.to_thread(cluster.restore)
     assert (await queue.stats()).dead_letters == 0
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_write_that_a_dead_node_had_delivered_soon_reaches_another_worker(
+    queue: RabbitQueue, settings: RabbitSettings, cluster: RabbitCluster, role: str
+) -> None:
+    """The node stays dead, so RabbitMQ 4.3 would by default hold the write for a minute."""
+    (write,) = mutations(1)
+    await queue.publish("writes", [write])
+
+    leader = await asyncio.to_thread(cluster.queue_leader, settings.queue("writes"))
+    follower, survivor = (node for node in cluster.nodes if node is not leader)
+    victim = leader if role == "leader" else follower
+
+    async with (
+        connected_queue(msgspec.structs.replace(settings, hosts=(victim.address,))) as on_victim,
+        connected_queue(msgspec.structs.replace(settings, hosts=(survivor.address,))) as on_survivor,
+    ):
+        async with on_victim.consume("writes", 1) as deliveries:
+            await next_delivery(deliveries)  # the worker holds the write, and does not settle it
+            victim.kill()
+
+        async def receive() -> list[Message]:
+            try:
+                return await drain(on_survivor, 1)
+            except UnavailableError:  # the queue has no leader yet
+                return []
+
+        async with asyncio.timeout(30):
+            (message,) = await eventually(receive, what="the write")
+
+    assert message.mutation == write
 
 
 async def test_killing_the_cluster_loses_no_confirmed_write(queue: RabbitQueue, cluster: RabbitCluster) -> None:
