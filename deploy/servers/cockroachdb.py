@@ -12,7 +12,10 @@ from deploy.servers.process import ServerError, ServerProcess, clean_environment
 
 _NODES = 3
 _HEALTHY_TIMEOUT_S = 120.0
-_MEMORY = "128MiB"
+_CACHE = "256MiB"
+"""Two memtables of 64 MiB count against the cache, so 128 MiB would leave nothing for cached blocks."""
+_MAX_SQL_MEMORY = "512MiB"
+"""The server's own work can need more than 128 MiB, and the tests read 32 MiB at once."""
 
 
 class CockroachCluster(Database):
@@ -60,7 +63,7 @@ class CockroachCluster(Database):
             f"--store={folder / 'store'}",
             "--log=sinks: {stderr: {filter: WARNING}}",
         ]
-        command += [f"--cache={_MEMORY}", f"--max-sql-memory={_MEMORY}"]
+        command += [f"--cache={_CACHE}", f"--max-sql-memory={_MAX_SQL_MEMORY}"]
         return ServerProcess(
             name,
             command,

@@ -109,6 +109,17 @@ def test_4_gb_are_enough_and_cockroachdb_needs_a_licence(tmp_path: Path) -> None
         assert ("7 days" in messages) == has_warning
 
 
+def test_the_memory_check_allows_for_the_sizes_of_cockroachdb(tmp_path: Path) -> None:
+    """The cache has room beside the memtables, and the script asks for the memory that the three servers may use."""
+    script = (COMPOSE / "scripts/cockroach.sh").read_text(encoding="utf-8")
+    cache_mib, sql_mib = map(int, re.findall(r"--(?:cache|max-sql-memory)=(\d+)MiB", script))
+    assert cache_mib >= 256
+
+    server_mb = (cache_mib + 2.25 * sql_mib) * 2**20 / 1e6
+    stack_mb = round(1100 + 3 * server_mb, -2)
+    assert f"needs {stack_mb:.0f} MB" in start(tmp_path, MEMORY_BYTES="2000000000").stderr
+
+
 @pytest.mark.parametrize("record", ["", "postgres"])
 def test_an_unused_volume_of_cockroachdb_does_not_prevent_postgres(tmp_path: Path, record: str) -> None:
     """A failed first start leaves such a volume, and so does a refused `docker compose up`."""

@@ -75,12 +75,14 @@ run $script down --volumes, start again, and import them" ;;
 }
 
 # A machine with 4 GB reports about 3.7 GiB. With PostgreSQL, the containers use about 1.1 GB.
+# CockroachDB adds an estimated 2.6 GB: each of its three nodes has 256 MiB of cache, and a soft limit of 576 MiB for
+# the rest, which is 2.25 times --max-sql-memory.
 check_memory() {
     [ -z "$(containers '.*')" ] || return 0 # check only a first start, so that an update is never refused
     memory_mb=$(($(docker info --format '{{.MemTotal}}') / 1000000))
     advice="Give Docker more memory"
     case $database in
-    cockroach) needed_mb=3500 advice="$advice, or use PostgreSQL, which needs 1500 MB: $use_postgres" ;;
+    cockroach) needed_mb=3700 advice="$advice, or use PostgreSQL, which needs 1500 MB: $use_postgres" ;;
     *) needed_mb=1500 advice="$advice, or run one node on SQLite: ./start.sh" ;;
     esac
     [ "$memory_mb" -ge "$needed_mb" ] || fail "Docker has $memory_mb MB of memory, and the stack needs $needed_mb MB with $database.

@@ -18,8 +18,9 @@ node() {
     until [ -s /certs/node.crt ] && [ -s /certs/node.key ]; do
         sleep 1 # the job cockroach-certificates still runs
     done
+    # Two memtables of 64 MiB count against the cache. If you change a size, recalculate check_memory in production/checks.sh.
     exec cockroach start --certs-dir=/certs --store=/cockroach/cockroach-data --advertise-addr="$(uname -n)" \
-        --join=cockroach-1,cockroach-2,cockroach-3 --cache=64MiB --max-sql-memory=256MiB --log='sinks: {stderr: {filter: WARNING}}'
+        --join=cockroach-1,cockroach-2,cockroach-3 --cache=256MiB --max-sql-memory=256MiB --log='sinks: {stderr: {filter: WARNING}}'
 }
 
 init() {
