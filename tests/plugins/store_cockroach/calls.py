@@ -14,6 +14,7 @@ from kvcore.backends.key_range import KeyRange
 from kvcore.backends.transactions import Commit, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
+from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -21,7 +22,7 @@ from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
 
-postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
+postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this needs PostgreSQL itself")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
 
 
@@ -62,6 +63,16 @@ def calls(store: PgwireStore) -> list[Callable[[], Coroutine[Any, Any, object]]]
         lambda: store.add_prefix_fence("fenced/", version(1)),
         lambda: store.transact(locking("locked", "missing"), lambda _: Commit([put("locked")])),
     ]
+
+
+async def fill_pool(store: PgwireStore) -> None:
+    """Make the store open all its connections."""
+
+    async def is_full() -> bool:
+        await asyncio.gather(*(store.get(["key"]) for _ in range(20)))
+        return store.pool().open == store.pool().limit
+
+    await eventually(is_full, timeout_s=30, what="the pool is full")
 
 
 async def assert_unavailable(store: PgwireStore, reason: str) -> None:

@@ -64,6 +64,7 @@ async def test_truncating_the_log_changes_its_epoch(store: PgwireStore, execute:
     assert (await store.log_watermarks()).epoch != before.epoch
 
 
+@postgresql_only
 @pytest.mark.slow
 @local_only
 @pytest.mark.servers

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -31,7 +32,7 @@ from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.servers import accept
 from kvcore_store_cockroach.store import PgwireStore, open_store
-from tests.plugins.store_cockroach import test_conformance
+from tests.plugins.store_cockroach import test_conformance, test_doctor, test_faults
 from tests.plugins.store_cockroach.calls import (
     assert_unavailable,
     calls,
@@ -43,6 +44,7 @@ from tests.plugins.store_cockroach.calls import (
 )
 from tests.plugins.store_cockroach.conftest import SettingsFactory
 from tests.plugins.store_cockroach.disguise import disguise_as_cockroachdb
+from tests.support.slow_link import SlowLink
 
 pytestmark = [postgresql_only, local_only]
 
@@ -94,6 +96,21 @@ class TestDialect(test_conformance.TestPgwireStore):
         See https://www.postgresql.org/docs/current/transaction-iso.html#XACT-SERIALIZABLE.
         """
         monkeypatch.setattr(pool, "_MAX_ATTEMPTS", 100)
+
+
+@pytest.mark.slow
+async def test_the_tests_that_count_servers_suit_three_hosts(
+    test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They otherwise meet three hosts and the default gc.ttlseconds only on CockroachDB."""
+    async with AsyncExitStack() as stack:
+        # The first host replies last.
+        links = [SlowLink(test_db.hosts[0], round_trip_s=round_trip_s) for round_trip_s in (0.02, 0, 0)]
+        hosts = [await stack.enter_async_context(link.serve()) for link in links]
+        settings = replace(test_db, hosts=tuple(hosts))
+
+        await test_doctor.test_finds_nothing_wrong_with_a_working_database(settings)
+        await test_faults.test_replaces_lost_and_old_connections(settings, monkeypatch)
 
 
 async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:

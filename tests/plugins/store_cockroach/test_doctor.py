@@ -20,7 +20,7 @@ from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_store
-from tests.plugins.store_cockroach.calls import local_only
+from tests.plugins.store_cockroach.calls import local_only, postgresql_only
 from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
@@ -41,9 +41,16 @@ async def problem(settings: CockroachSettings) -> Finding:
 async def test_finds_nothing_wrong_with_a_working_database(shared_db: CockroachSettings) -> None:
     """Each server is healthy, and its clock is compared."""
     diagnosis = await diagnose(shared_db)
-    levels = [finding.level for finding in diagnosis.findings if finding.subject != "licence"]
+
+    # On CockroachDB, the doctor mentions the licence, and warns about the default gc.ttlseconds of a new database.
+    levels = [
+        finding.level
+        for finding in diagnosis.findings
+        if finding.subject != "licence" and not finding.evidence.startswith("gc.ttlseconds")
+    ]
     assert levels == ["ok"] * len(shared_db.hosts)
-    assert list(diagnosis.ahead_ms) == list(shared_db.hosts)
+
+    assert sorted(diagnosis.ahead_ms) == sorted(shared_db.hosts)  # the servers reply in any order
     assert all(abs(ahead_ms) < 60_000 for ahead_ms in diagnosis.ahead_ms.values())
 
 
@@ -155,6 +162,7 @@ def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
         )
 
 
+@postgresql_only
 @local_only
 @pytest.mark.servers
 async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings, tmp_path: Path) -> None:

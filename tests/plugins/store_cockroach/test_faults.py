@@ -22,7 +22,7 @@ from kvcore_store_cockroach import CockroachSettings, pool
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.store import PgwireStore, open_store
-from tests.plugins.store_cockroach.calls import assert_unavailable, calls, local_only, put
+from tests.plugins.store_cockroach.calls import assert_unavailable, calls, fill_pool, local_only, put
 
 pytestmark = pytest.mark.slow
 
@@ -194,7 +194,7 @@ async def test_calls_keep_waiting_for_connections_that_work(
 
 
 async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a server closes all connections unnoticed, one call is repeated, and none fails.
+    """If the servers close all connections unnoticed, one call is repeated once for each server, and none fails.
 
     Old connections are replaced too.
     """
@@ -204,7 +204,7 @@ async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, mon
             return connection
 
     async with open_store(test_db) as store:
-        await asyncio.gather(*(store.ping() for _ in range(20)))
+        await fill_pool(store)
         connections = list(store._database._connections)
         assert len(connections) > 1
         assert await get_connection(store) in connections
@@ -213,7 +213,7 @@ async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, mon
             with socket.socket(fileno=os.dup(connection.pgconn.socket)) as sock:
                 sock.shutdown(socket.SHUT_RDWR)
         await store.ping()
-        assert store.pool().retries == 1
+        assert store.pool().retries == len({connection.address for connection in connections})
         assert await get_connection(store) not in connections
     monkeypatch.setattr(pool, "_MAX_CONNECTION_AGE_S", 0.0)
     async with open_store(test_db) as store:

@@ -38,9 +38,10 @@ async def repair(settings: PgwireSettings, admin: PgwireSettings) -> None:
     async def is_healthy() -> bool:
         return not await problems(settings)
 
-    (finding,) = await eventually(lambda: problems(settings))
+    findings = await eventually(lambda: problems(settings))
+    (remedy,) = {finding.remedy for finding in findings}  # each host may report the same problem
     async with await connect(admin, Target.from_settings(admin).hosts[0]) as connection:
-        for command in re.findall("`(.*?)`", finding.remedy):
+        for command in re.findall("`(.*?)`", remedy):
             if command == "kvctl store migrate":
                 await migrate(replace(admin, database=settings.database))
             else:

@@ -121,6 +121,7 @@ async def test_a_migration_that_waits_for_a_lock_lets_requests_pass(
     assert await migration == ["0002_later"]
 
 
+@postgresql_only
 @pytest.mark.slow
 @pytest.mark.servers
 def test_kvctl_waits_for_a_database_that_is_starting(monkeypatch: pytest.MonkeyPatch) -> None:

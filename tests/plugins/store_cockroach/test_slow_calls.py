@@ -15,23 +15,13 @@ from kvcore.errors import UnavailableError
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
-from kvcore_store_cockroach.store import PgwireStore, open_store
-from tests.plugins.store_cockroach.calls import local_only, locking, postgresql_only, put, query
+from kvcore_store_cockroach.store import open_store
+from tests.plugins.store_cockroach.calls import fill_pool, local_only, locking, postgresql_only, put, query
 from tests.support.slow_link import SlowLink
 
 pytestmark = [postgresql_only, local_only, pytest.mark.slow]
 
 SESSIONS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-
-
-async def fill_pool(store: PgwireStore) -> None:
-    """Make the store open all its connections."""
-
-    async def is_full() -> bool:
-        await asyncio.gather(*(store.get(["key"]) for _ in range(20)))
-        return store.pool().open == store.pool().limit
-
-    await eventually(is_full, timeout_s=30, what="the pool is full")
 
 
 async def test_a_timeout_closes_only_its_own_connection(test_db: CockroachSettings) -> None:

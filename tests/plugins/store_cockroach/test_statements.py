@@ -48,7 +48,7 @@ async def test_no_statement_reads_a_whole_table(database: Database, shared_db: C
     parameters = {match[1]: TYPES[match[2]] for match in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
     async with await connect(shared_db, shared_db.hosts[0]) as connection:
         if connection.server.kind == "CockroachDB":
-            cursor = await connection.execute(f"EXPLAIN {text}".encode(), parameters)
+            cursor = await connection.execute(f"EXPLAIN {text}", parameters)
             assert "sort" not in str(await cursor.fetchall()) or not name.startswith("scan")
             return
         cursor = await connection.execute(f"EXPLAIN (FORMAT JSON) {text}".encode(), parameters)
