@@ -10,20 +10,30 @@ COPY scripts/codemirror ./
 RUN npm run build
 
 FROM ${PYTHON_IMAGE} AS build
-ENV PIP_CONSTRAINT=/source/constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
+ENV PIP_CONSTRAINT=/source/constraints.txt PIP_BUILD_CONSTRAINT=/source/build-constraints.txt
+ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /source
 COPY constraints.txt LICENSE pyproject.toml README.md ./
 COPY kvcore kvcore
 COPY plugins plugins
 COPY scripts/codemirror scripts/codemirror
 COPY --from=editor /source/kvcore/http/static/codemirror kvcore/http/static/codemirror
+COPY examples/audit examples/audit
+COPY extra-packages extra-packages
+COPY deploy/compose/image/check_packages.sh ./
+# Plugins to install, separated by spaces: see "Deploy a plugin" in docs/extend/plugins.md.
+ARG EXTRA_PACKAGES=
+# In a package registry, the name kvcore may be somebody else's. So one command installs kvcore and the plugins, and this
+# constraint is for a plugin that needs kvcore while it is built. In constraints.txt, that line would crash pip 25.
+RUN sh check_packages.sh && { cat constraints.txt && echo 'kvcore @ file:///source'; } >build-constraints.txt
 # The environment has no pip, so no package can be added later. Bytecode is compiled now because the file system is read-only later.
 # constraints.txt pins all versions. pip would also succeed without the editor, so `ls` checks for it.
-# hadolint ignore=DL3013
-RUN python -m venv --without-pip /opt/kvcore \
+# The shell splits EXTRA_PACKAGES into words, and `set -f` keeps it from taking [extras] for a pattern.
+# hadolint ignore=DL3013,SC2086
+RUN set -f && python -m venv --without-pip /opt/kvcore \
     && pip --python /opt/kvcore/bin/python install --compile --only-binary=:all: \
-        ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]" \
-    && ls /opt/kvcore/lib/python*/site-packages/kvcore/http/static/codemirror/codemirror.js
+        ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]" $EXTRA_PACKAGES \
+    && set +f && ls /opt/kvcore/lib/python*/site-packages/kvcore/http/static/codemirror/codemirror.js
 
 # COPY keeps the modes of the clone. With umask 077, only root could read these files.
 FROM ${PYTHON_IMAGE} AS files

@@ -249,7 +249,7 @@ services:
       context: ../..
       dockerfile: deploy/compose/Dockerfile
       target: stack
-      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", NODEJS_IMAGE: "${NODEJS_IMAGE}"}
+      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", NODEJS_IMAGE: "${NODEJS_IMAGE}", EXTRA_PACKAGES: "${EXTRA_PACKAGES}"}
     pull_policy: build # otherwise `docker compose up` would keep the old code
     command: [store, migrate]
     depends_on:

@@ -180,6 +180,7 @@ prepare() {
     if [ -n "$existing" ] && ! has_volume config; then record_database; fi
     say "checking the settings"
     [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # otherwise Docker creates it, owned by root
+    [ "$action" != restore ] || restore_missing_secrets
     in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed.
 Fix the cause, and run: $retry"
     save_settings
@@ -198,6 +199,7 @@ serve() {
     report_outdated_servers
     warn_about_licence # the first warning has scrolled away
     print_addresses
+    warn_about_ignored_settings
 }
 
 down() {

@@ -18,7 +18,7 @@ from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 
 REPOSITORY = Path(__file__).parents[2]
-_FOLDERS = ("deploy", "kvcore", "plugins", "scripts")
+_FOLDERS = ("deploy", "examples", "kvcore", "plugins", "scripts")
 _FILES = (".dockerignore", ".gitignore", "compose.yaml", "constraints.txt", "LICENSE", "pyproject.toml", "start.sh")
 _PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "COCKROACH_CONSOLE_PORT")
 _HEALTHY_TIMEOUT_S = 300.0
@@ -40,8 +40,9 @@ class Stack:
         for name in _FOLDERS:
             ignore = shutil.ignore_patterns("__pycache__", "secrets")
             shutil.copytree(REPOSITORY / name, self.folder / name, ignore=ignore)
-        for name in (*_FILES, "README.md"):
-            shutil.copy(REPOSITORY / name, self.folder)
+        (self.folder / "extra-packages").mkdir()  # without the user's own plugins
+        for name in (*_FILES, "README.md", "extra-packages/README.md"):
+            shutil.copy(REPOSITORY / name, self.folder / name)
         settings = [f"{name}={free_port()}" for name in _PORTS]  # the machine may use the default ports
         settings += [f"KVCORE_NETWORK={network}", "KVCORE_ADDRESS=127.0.0.1"]
         (self.folder / ".env").write_text("\n".join(settings) + "\n")

@@ -357,3 +357,59 @@ def test_saving_a_setting_keeps_lines_in_another_encoding(tmp_path: Path) -> Non
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, env={"PATH": os.defpath, "LC_ALL": "C.UTF-8"}, check=True)
 
     assert (tmp_path / ".env").read_bytes() == b"MINE=1 # caf\xe9\nCOMPOSE_PROJECT_NAME=shop\n"
+
+
+def warn_about_ignored_settings(folder: Path, **variables: str) -> str:
+    """Return the notice that ends the output of `./start.sh production` in a clone."""
+    (folder / "deploy").symlink_to(COMPOSE.parent)
+    script = "for part in stack checks; do . deploy/compose/production/$part.sh; done; warn_about_ignored_settings"
+    environment = {"PATH": os.defpath, "LC_ALL": "C.UTF-8", "script": "./start.sh production"} | variables
+    result = subprocess.run(["sh", "-eufc", script], cwd=folder, env=environment, capture_output=True, check=True)
+    return result.stderr.decode()
+
+
+def test_ignored_settings_are_named_without_their_values(tmp_path: Path) -> None:
+    """They can be in .env, in the shell and in the file of a single node. The notice names the file that works."""
+    lines = [b"KVCORE_CACHE__TTL_S=hidden # caf\xe9", b" export KVCORE_HTTP__HOST = hidden", b"kvcore_profile: hidden"]
+    (tmp_path / ".env").write_bytes(b"\r\n".join([*lines, b"# KVCORE_LOG__LEVEL=hidden", b"KVCORE_QUEUE=", b""]))
+    (tmp_path / "kvcore.toml").touch()
+
+    notice = warn_about_ignored_settings(tmp_path, KVCORE_CONFIG="a\nKVCORE_hidden=b", KVCORE_CACHE__TTL_S="hidden")
+
+    names = ["KVCORE_CACHE__TTL_S", "KVCORE_CONFIG", "KVCORE_HTTP__HOST", "kvcore_profile"]
+    assert re.findall(r"(?m)^    (.*)", notice) == [*names, f"{tmp_path}/kvcore.toml"]
+    assert "hidden" not in notice
+    assert notice.endswith("/deploy/compose/kvcore.toml, and run: ./start.sh production\n")
+
+
+def test_variables_that_are_no_settings_cause_no_notice(tmp_path: Path) -> None:
+    """These are the variables of the stack and of kvctl, and empty ones."""
+    names = {*VARIABLES, *NOT_SETTINGS} - {"KVCORE_CONFIG"}
+    (tmp_path / ".env").write_text("".join(f"{name}=1\n" for name in names))
+
+    assert warn_about_ignored_settings(tmp_path, KVCORE_STORE="", **dict.fromkeys(names, "1")) == ""
+
+
+@pytest.mark.parametrize(
+    ("packages", "error"),
+    [
+        ("", ""),
+        ("./extra-packages/orders/ extra-packages/orders[a,b] billing[pdf]>=1,<2 other==1.* https://a/b.whl", ""),
+        ("billing extra-packages/ordres", "cannot find extra-packages/ordres"),
+        ("/etc", "root of the clone"),
+        ("~/orders", "root of the clone"),
+        ("../orders", "root of the clone"),
+        ("orders", "name it as extra-packages/orders"),
+        ("-e extra-packages/orders", "options of pip"),
+    ],
+)
+def test_extra_packages_are_checked(tmp_path: Path, packages: str, error: str) -> None:
+    """The build refuses a folder that it cannot read, and a folder that pip would take for the name of a package."""
+    (tmp_path / "extra-packages/orders").mkdir(parents=True)
+    command = ["sh", str(COMPOSE / "image/check_packages.sh")]
+    environment = {"PATH": os.defpath, "EXTRA_PACKAGES": packages}
+
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    assert result.returncode == (1 if error else 0), result.stderr
+    assert error in result.stderr

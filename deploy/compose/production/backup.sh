@@ -41,7 +41,7 @@ back_up() {
         ;;
     esac || fail "could not save the database, see above"
     # Leave out the passwords of the servers, because each stack has its own. Save the rest of the folder kvcore, because it may
-    # contain the user's encryption keys.
+    # contain the user's encryption keys and other secrets of plugins.
     in_setup tar --create --directory=/secrets --exclude=redis_password --exclude=rabbitmq_password --exclude=database_password \
         --exclude=ca.crt admin/api_token prometheus kvcore >"$partial/tokens.tar" </dev/null || fail "could not save the tokens, see above"
     mv -- "$partial" "$folder"
@@ -64,6 +64,12 @@ check_backup() {
     printf 'Replace all keys and tokens of the stack "%s" with those of the backup? [y/N] ' "$project" >&2
     read -r reply
     case $reply in y | yes) ;; *) fail "nothing was changed" ;; esac
+}
+
+# The settings may name a secret of a plugin, and cannot be checked without that file. A new stack has it only in the backup.
+restore_missing_secrets() {
+    in_setup tar --extract --skip-old-files --directory=/secrets --no-same-owner --exclude=tokens.toml kvcore <"$folder/tokens.tar" ||
+        fail "could not read the secrets in the backup, see above. No container was changed"
 }
 
 # The backup is loaded next to the database. So the service keeps running meanwhile, and a broken backup changes nothing.

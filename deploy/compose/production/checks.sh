@@ -120,6 +120,29 @@ check_ports() {
     done || exit 1
 }
 
+# Print the names of the KVCORE_ variables that have a value in the environment, and of those in .env.
+list_variables() {
+    awk 'BEGIN { for (name in ENVIRON) if (ENVIRON[name] != "" && toupper(name) ~ /^KVCORE_/) print name }'
+    # In another locale, sed would not match the lines that are not valid in its encoding.
+    [ ! -f .env ] || LC_ALL=C sed -nE 's/^[[:space:]]*(export[[:space:]]+)?([A-Za-z0-9_]+)[[:space:]]*[=:][[:space:]]*[^[:space:]].*/\2/p' .env |
+        grep -i '^KVCORE_' || true
+}
+
+# Name the sources from which a single node would take settings. The variables of the stack and of kvctl are no settings.
+warn_about_ignored_settings() {
+    others=$(sed -n 's/^\(KVCORE_[A-Z_]*\)=.*/\1/p' deploy/compose/.env && printf 'KVCORE_%s\n' URL TOKEN CLIENT_CERT_FILE CLIENT_KEY_FILE)
+    sources=$(
+        list_variables | grep -vixF "$others" | sort -u
+        [ ! -e kvcore.toml ] || echo "$PWD/kvcore.toml"
+    )
+    [ -n "$sources" ] || return 0
+
+    echo >&2
+    say "this stack ignores these sources of settings, because they may name a real database:
+$(printf '%s\n' "$sources" | sed 's/^/    /')
+To change a setting, put it into $PWD/deploy/compose/kvcore.toml, and run: $script"
+}
+
 warn_about_licence() {
     [ "$database" = cockroach ] && [ -z "$(setting HAS_LICENSE)" ] || return 0
     advice="press Ctrl-C, and run: $use_postgres"
