@@ -1,13 +1,13 @@
 """Run NGINX, API nodes, workers, Redis with Sentinel, RabbitMQ and a database on this machine, until Ctrl-C.
 
 All servers listen on 127.0.0.1, and by default no token is needed. Without --data, all data is deleted at the end.
-The variables CACHE_MAX_MEMORY (100mb) and CACHE_MAX_KEYS (10000) limit the cache.
+The variables CACHE_MAX_MEMORY (100mb) and CACHE_MAX_KEYS (10000) limit the cache. KVCORE_ variables and kvcore.toml are
+ignored, so give settings with --set.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import re
 import signal
@@ -23,9 +23,10 @@ from deploy.local.data import claim_data_folder
 from deploy.local.topology import DEFAULT_CACHE_MAX_KEYS, Topology
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process_tree import is_alive
-from deploy.servers.service import SettingValue
 from kvcore.client import Client
 from kvcore.errors import KvcoreError, UnauthenticatedError
+from kvcore.system.environment import CONFIG_VARIABLE, NOT_SETTINGS, get_kvcore_variables
+from kvcore.system.secret import redact
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _READY: Final = """
@@ -45,6 +46,10 @@ The service goes on if you kill the Redis master and a node:
     kill -9 {master} {node}
 
 Ready. Ctrl-C stops all processes and {fate}."""
+_IGNORED: Final = """
+
+This stack ignores these sources of settings, because they may name a real database: {sources}
+To change a setting, start again with --set SETTING=VALUE, such as --set cache.ttl_s=60"""
 
 
 def main() -> None:
@@ -65,11 +70,12 @@ def main() -> None:
                 resp_port=options.resp_port,
                 data=options.data,
                 cache_max_memory=max_memory,
-                settings={"cache.redis.max_keys": max_keys, **dict(options.set)},
+                settings={"cache.redis.max_keys": max_keys},
+                overrides=dict(options.set),
                 on_progress=_say,
             ) as topology,
         ):
-            _describe(topology, options.data)
+            _describe(topology, options.data, has_overrides=bool(options.set))
             _report_exits(topology)
     except KeyboardInterrupt:
         _say(
@@ -78,7 +84,7 @@ def main() -> None:
             else "\nStopped all processes and deleted all data."
         )
     except (MissingServerError, ServerError, KvcoreError, OSError) as error:
-        sys.exit(f"start.sh: {error}")
+        sys.exit(redact(f"start.sh: {error}"))
 
 
 def _parse_options() -> argparse.Namespace:
@@ -115,14 +121,11 @@ def _absolute_path(text: str) -> Path:
     return Path(text).expanduser().resolve()
 
 
-def _setting(assignment: str) -> tuple[str, SettingValue]:
+def _setting(assignment: str) -> tuple[str, str]:
     path, separator, text = assignment.partition("=")
-    if not separator:
+    if not separator or not re.fullmatch(r"[\w.-]+", path):
         raise argparse.ArgumentTypeError("write SETTING=VALUE, such as log.level=debug")
-    try:
-        return path, json.loads(text)
-    except ValueError:
-        return path, text
+    return path, text
 
 
 def _interrupt(*_: object) -> NoReturn:
@@ -131,7 +134,7 @@ def _interrupt(*_: object) -> NoReturn:
     raise KeyboardInterrupt
 
 
-def _describe(topology: Topology, data: Path | None) -> None:
+def _describe(topology: Topology, data: Path | None, *, has_overrides: bool) -> None:
     master, service = topology.redis.current_master(), topology.service
     _say(f"\n{topology.version}\n\n{'process':14}{'address':18}pid")
     for process in topology.processes:
@@ -140,6 +143,7 @@ def _describe(topology: Topology, data: Path | None) -> None:
     logs = " and ".join(f"{folder}/*/*/*.log" for folder in (topology.folder, data) if folder)
     fate = f"keeps the data in {data}" if data else "deletes all data. To keep the data, start with --data FOLDER"
     pids = {"master": master.pid, "node": service.nodes[0].pid}
+    config = f"{service.config}\n           and your --set options" if has_overrides else service.config
     resp = f"Redis URL  {topology.resp_url}\n" if topology.resp_url else ""
 
     example = {"curl": "curl", "token_hint": ""}
@@ -149,7 +153,19 @@ def _describe(topology: Topology, data: Path | None) -> None:
         example = {"curl": curl, "token_hint": ", with your token in KVCORE_TOKEN"}
 
     url = topology.proxy.url
-    _say(_READY.format(url=url, resp=resp, config=service.config, logs=logs, fate=fate, **pids, **example))
+    ready = _READY.format(url=url, resp=resp, config=config, logs=logs, fate=fate, **pids, **example)
+    ignored = ", ".join(_find_ignored_sources())
+    _say(ready + (_IGNORED.format(sources=ignored) if ignored else ""))
+
+
+def _find_ignored_sources() -> list[str]:
+    """Return the names of the variables and of the file from which a single node would take settings."""
+    other_variables = {*NOT_SETTINGS, "KVCORE_PORT"} - {CONFIG_VARIABLE}  # those of kvctl and of Compose
+    sources = [name for name in get_kvcore_variables(os.environ) if name not in other_variables]
+
+    if Path("kvcore.toml").exists():
+        sources.append("kvcore.toml")
+    return sources
 
 
 def _asks_for_tokens(url: str) -> bool:

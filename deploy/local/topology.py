@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from deploy.nginx.configuration import render, render_resp
 from deploy.nginx.proxy import Proxy
@@ -21,16 +22,25 @@ from deploy.servers import (
 from deploy.servers.ports import HOST, free_port, is_free
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import SettingValue
-from kvcore.config import build_limits
+from kvcore.config import resolve
+from kvcore.config.settings import Settings
+from kvcore.registry import load_plugins
 
 DEFAULT_CACHE_MAX_KEYS: Final = 10_000
 """The `cache.redis.max_keys` of `./start.sh local`."""
+
+_RESERVED_SETTINGS: Final = {
+    "http.port": "the nodes cannot share http.port: use --port, which balances over them",
+    "plugins.resp.port": "the nodes cannot share plugins.resp.port: use --resp-port, which balances over them",
+    "worker.port": "the workers cannot share worker.port: each gets a free port, which the start prints",
+}
+"""The settings that differ between the processes, with the reason for refusing them."""
 
 
 class Topology(ServerGroup):
     """NGINX, API nodes, workers, Redis with Sentinel, a RabbitMQ cluster, and CockroachDB or else PostgreSQL.
 
-    Entering the context starts all processes and waits until they are healthy. Leaving the context kills them and
+    Entering the context starts all processes and waits until they work. Leaving the context kills them and
     deletes their data, unless `data` is given. The nodes require no tokens, because they listen only on 127.0.0.1.
 
     Args:
@@ -40,12 +50,15 @@ class Topology(ServerGroup):
         resp_port: The port on which NGINX serves the Redis protocol. Default: that protocol is off.
         data: An existing folder that keeps the database and the queues.
         cache_max_memory: The `maxmemory` of Redis.
-        settings: Additional settings of nodes and workers, keyed by path. NGINX gets the same limits.
+        settings: Additional settings of nodes and workers, keyed by path. NGINX gets the same limits and CORS origins.
+        overrides: More such settings, as the texts of `--set`. Relative paths begin at the current folder.
         on_progress: Called with a description of each step of the start.
 
     Raises:
         MissingServerError: servers are not installed. The message has the command that installs all of them.
-        ServerError: a port is in use, or a limit is invalid.
+        ServerError: a port is in use, or a setting names the port of a process.
+        SettingsError: a setting is wrong.
+        PluginError: a plugin in the settings is not installed.
     """
 
     kind = "local"
@@ -61,27 +74,21 @@ class Topology(ServerGroup):
         data: Path | None = None,
         cache_max_memory: str = "100mb",
         settings: Mapping[str, SettingValue] | None = None,
+        overrides: Mapping[str, str] | None = None,
         on_progress: Callable[[str], None] = lambda _: None,
     ) -> None:
-        port, settings = port or free_port(), settings or {}
+        port, settings, overrides = port or free_port(), settings or {}, overrides or {}
         if not is_free(port):
             raise ServerError(f"cannot listen on {HOST}:{port}: choose another port with --port")
-        if "plugins.resp.port" in settings:
-            raise ServerError("the nodes cannot share plugins.resp.port: use --resp-port, which balances over them")
+        for path, reason in _RESERVED_SETTINGS.items():
+            if path in settings or path in overrides:
+                raise ServerError(reason)
         if resp_port:
             self._check_resp_port(resp_port, port)
 
-        tables: dict[str, Any] = {"profile": "production"}
-        for path, value in settings.items():
-            table, _, name = path.partition(".")
-            if table == "limits" or name == "deadline_s":
-                tables.setdefault(table, {})[name] = value
-        try:
-            limits = build_limits(tables)
-        except ValueError as error:
-            raise ServerError(f"limits or deadlines: {error}") from None
         super().__init__()
         self._on_progress = on_progress
+        self._overrides = overrides
         self._keeps_data = data is not None
         self.redis = RedisServers(self.folder / "redis", max_memory=cache_max_memory, protect_sentinels=True)
         self.rabbit = RabbitCluster((data or self.folder) / "rabbitmq")
@@ -92,6 +99,8 @@ class Topology(ServerGroup):
         defaults |= {"http.trusted_proxies": [HOST], "log.format": "text"}
         if resp_port:  # other settings of the plugin need a port. Each node gets its own below, and workers use none.
             defaults["plugins.resp.port"] = resp_port
+        # A node refuses a secret together with its file, such as `password` with `password_file`.
+        defaults = {path: value for path, value in defaults.items() if f"{path}_file" not in overrides}
 
         resp_ports = {f"node-{number}": free_port() for number in range(1, nodes + 1)} if resp_port else {}
         self.service = Service(
@@ -100,7 +109,13 @@ class Topology(ServerGroup):
             workers=workers,
             folder=self.folder / "kvcore",
             flags=lambda name: [f"--set=plugins.resp.port={resp_ports[name]}"] if name in resp_ports else [],
+            overrides=overrides,
+            # The processes must find the same plugins and files as this process, which checks the settings.
+            environment={"PYTHONPATH": os.environ.get("PYTHONPATH", "")},
+            working_folder=Path.cwd(),
         )
+        node_settings = self._check_settings()
+
         resp_nodes = [f"{HOST}:{node_port}" for node_port in resp_ports.values()]
         stream = render_resp(resp_nodes, listen=f"{HOST}:{resp_port}") if resp_port else ""
         self.resp_url = f"redis://{HOST}:{resp_port}/0" if resp_port else None
@@ -111,7 +126,8 @@ class Topology(ServerGroup):
             listen=(f"{HOST}:{port}",),
             access_log=str(folder / "access.log"),
             maintenance_file=str(folder / "maintenance"),
-            limits=limits,
+            limits=node_settings.limits,
+            cors_origins=node_settings.http.cors_origins,
         )
         self.proxy = NginxProxy(render(proxy), port=port, stream=stream, folder=folder)
         self._groups = (self.redis, self.rabbit, self.database, self.service, self.proxy)
@@ -146,6 +162,14 @@ class Topology(ServerGroup):
         cls.check_installed()  # names all missing servers at once
         NginxProxy.find_stream_module()
 
+    def _check_settings(self) -> Settings:
+        """Return the settings that the nodes will have. If they are wrong, remove the temporary folder."""
+        try:
+            return resolve(load_plugins(), file=self.service.config, environment={}, flags=self._overrides).settings
+        except BaseException:
+            super().stop()
+            raise
+
     def _start_processes(self) -> None:
         self._on_progress("Starting Redis with Sentinel, RabbitMQ and the database")
         if self._keeps_data:
@@ -157,7 +181,7 @@ class Topology(ServerGroup):
         self.redis.start()
         self.database.start()
         self._on_progress("Migrating the database")
-        migrate(self.service.config)
+        migrate(self.service.config, self._overrides)
         self._on_progress("Waiting for the RabbitMQ cluster")
         self.rabbit.start()  # before kvcore, because a new queue gets replicas only on the brokers that have joined
         self._on_progress("Starting the workers, the nodes and NGINX")

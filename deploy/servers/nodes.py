@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -23,6 +24,16 @@ _HEALTH_URL: Final = re.compile(r"\bhealth +http\S+:(\d+)/health\b")
 _COVERAGE = "COVERAGE_PROCESS_CONFIG"
 """The variable that makes a subprocess measure its coverage. `coverage run` sets it."""
 
+_PRIVATE_ARGUMENTS: Final = "PRIVATE_ARGUMENTS"
+_RUN_WITH_PRIVATE_ARGUMENTS: Final = (
+    "import json, os, sys; from kvcore.cli import main;"
+    f" sys.argv += json.loads(os.environ.pop('{_PRIVATE_ARGUMENTS}')); main()"
+)
+"""`kvctl` with more arguments from a variable. Every user can see the arguments of a process, but not its variables.
+
+KVCORE_ variables could not replace `--set`, because they lose empty values, quotation marks and the case of a name.
+"""
+
 
 class NodeProcess(ServerProcess):
     """`kvctl serve` or `kvctl worker`. On SIGTERM, it drains and exits.
@@ -35,6 +46,8 @@ class NodeProcess(ServerProcess):
             store is down. By default, the settings choose the port, and `start` reads it from the log. No request then
             appears in the metrics.
         environment: See `ServerProcess`.
+        working_folder: See `ServerProcess`.
+        private_arguments: More arguments of `kvctl`, which other users cannot see.
     """
 
     _max_poll_delay_s = 0.02  # the readiness checks are cheap
@@ -47,15 +60,30 @@ class NodeProcess(ServerProcess):
         folder: Path,
         port: int = 0,
         environment: Mapping[str, str] | None = None,
+        working_folder: Path | None = None,
+        private_arguments: Sequence[str] = (),
     ) -> None:
+        program = ["-m", "kvcore.cli"]
+        if private_arguments:
+            program = ["-c", _RUN_WITH_PRIVATE_ARGUMENTS]
+            environment = {_PRIVATE_ARGUMENTS: json.dumps(private_arguments), **(environment or {})}
+
         # -P keeps the working folder out of the module search path.
-        command = [sys.executable, "-P", "-m", "kvcore.cli", *arguments]
+        command = [sys.executable, "-P", *program, *arguments]
         if port:
             command.append(f"--port={port}")
         is_ready = self._check_readiness if port else self._read_startup_message
         if coverage := os.environ.get(_COVERAGE):
             environment = {_COVERAGE: coverage, **(environment or {})}
-        super().__init__(name, command, folder=folder, port=port, is_ready=is_ready, environment=environment)
+        super().__init__(
+            name,
+            command,
+            folder=folder,
+            port=port,
+            is_ready=is_ready,
+            environment=environment,
+            working_folder=working_folder,
+        )
 
     @property
     def url(self) -> str:

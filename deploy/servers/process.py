@@ -115,10 +115,11 @@ class ServerProcess:
     Args:
         name: The name used in messages and for the log file.
         command: The executable and its arguments. The server must not detach itself as a daemon.
-        folder: The working folder. Created if missing.
+        folder: The folder of the server's files. Created if missing.
         port: The port that the server listens on.
         is_ready: The readiness check for `wait_until`. Must return within a second or two.
         environment: Variables to add to `clean_environment`.
+        working_folder: The folder at which relative paths begin. Default: `folder`.
         user: The name of the user to run as, instead of the current user. Needs root.
         stop_signal: The signal for a graceful shutdown.
         start_timeout_s: The startup timeout.
@@ -137,6 +138,7 @@ class ServerProcess:
         port: int,
         is_ready: Callable[[], bool],
         environment: Mapping[str, str] | None = None,
+        working_folder: Path | None = None,
         user: str | None = None,
         stop_signal: signal.Signals = signal.SIGTERM,
         start_timeout_s: float = 60.0,
@@ -149,6 +151,7 @@ class ServerProcess:
         self._command = list(command)
         self._is_ready = is_ready
         self._environment = clean_environment(folder) | dict(environment or {})
+        self._working_folder = working_folder or folder
         self._user = user
         self._stop_signal = stop_signal
         self._start_timeout_s = start_timeout_s
@@ -215,7 +218,7 @@ class ServerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                cwd=self.folder,
+                cwd=self._working_folder,
                 env=self._environment,
                 user=self._user,
                 group=get_group_id(self._user),

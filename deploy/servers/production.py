@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from deploy.servers import Database, RabbitCluster, RedisServers
@@ -55,10 +56,10 @@ def production_settings(redis: RedisServers, rabbit: RabbitCluster, database: Da
     return settings
 
 
-def migrate(config: Path) -> None:
-    """Migrate the database named in a settings file, like `kvctl store migrate`."""
+def migrate(config: Path, overrides: Mapping[str, str] | None = None) -> None:
+    """Migrate the database named in a settings file, like `kvctl store migrate`. `overrides` is as `--set`."""
     plugins = load_plugins()
-    _migrate(plugins, resolve(plugins, file=config, environment={}))
+    _migrate(plugins, resolve(plugins, file=config, environment={}, flags=overrides))
 
 
 def _migrate(plugins: PluginRegistry, resolved: ResolvedSettings) -> None:

@@ -1,7 +1,8 @@
-"""`./start.sh local --data`. tests/project/install runs the script itself."""
+"""The options of `./start.sh local`. tests/project/install runs the script itself."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -10,22 +11,73 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import takewhile
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
+import httpx
+import psutil
 import pytest
 
 from deploy.local.data import claim_data_folder
 from deploy.local.topology import Topology
-from deploy.servers import RedisServers, ServerError
+from deploy.servers import RedisServers, ServerError, Service
 from deploy.servers.nodes import split_settings
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 from deploy.servers.redis import redis_command
 from kvcore.client import Client
+from kvcore.errors import SettingsError
 from tests.support.fixtures import require_tool, required
 from tests.support.tokens import new_token, write_token_file
+
+AUDIT = Path(__file__).parents[2] / "examples/audit"
+PROBE = """
+import msgspec
+from litestar import get
+from kvcore.plugin import Secret, hookimpl
+
+class Hook(msgspec.Struct):
+    url: str
+    retries: int | None = 3
+
+class Settings(msgspec.Struct):
+    text: str = "default"
+    empty: str = "default"
+    limit: int | None = 5
+    hooks: list[Hook] = []
+    headers: dict[str, str] = {}
+    api_key: Secret | None = None
+    token: Secret | None = None
+
+@hookimpl
+def kvcore_settings():
+    return Settings
+
+@hookimpl
+def kvcore_lifespan(context):
+    context.problem = "the webhook is down"
+
+@hookimpl
+def kvcore_routes(plugin_settings):
+    @get("/probe")
+    async def probe() -> dict:
+        return msgspec.to_builtins(plugin_settings, enc_hook=Secret.reveal)
+
+    return [probe]
+"""
+"""A plugin that always has a problem, and shows its settings."""
+
+
+@pytest.fixture
+def plugins(tmp_path: Path) -> dict[str, str]:
+    """Provide the variables with which Python finds the plugins `audit` and `probe`."""
+    (tmp_path / "kvcore_probe.py").write_text(PROBE)
+    for name in ("audit", "probe"):
+        info = tmp_path / f"{name}-1.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+        (info / "entry_points.txt").write_text(f"[kvcore.plugins]\n{name} = kvcore_{name}\n")
+    return {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(AUDIT)])}
 
 
 @pytest.fixture
@@ -44,7 +96,10 @@ def running_stack(data: Path, *options: str, **variables: str) -> Iterator[tuple
     with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as stack:
         try:
             assert stack.stdout is not None
-            output = "".join(takewhile(lambda line: not line.startswith("Ready"), stack.stdout))
+            # The stack writes its banner in one piece, so this also reads what follows "Ready".
+            output = ""
+            while "\nReady" not in output and (chunk := os.read(stack.stdout.fileno(), 2**16)):
+                output += chunk.decode()
             (url,) = re.findall(r"console +(\S+)/", output)
             with Client(url) as client:
                 yield client, output
@@ -95,6 +150,7 @@ def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
     with running_stack(data) as (client, output):
         assert read_cache_limits(output) == ["100mb", "10000"]
         assert "KVCORE_TOKEN" not in output
+        assert "ignores" not in output
         client.put("stored", 1, ack="stored")
         os.kill(int(re.findall(r"worker-1 +\S+ +(\d+)", output)[0]), signal.SIGKILL)
         client.put("queued", 2)
@@ -133,6 +189,134 @@ def test_the_example_of_a_stack_with_tokens_works(data: Path, tmp_path: Path) ->
 
     assert responses.count('{"data":') == 3
     assert '"value":"hello"' in responses
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_plugins_get_the_values_of_set(
+    data: Path, tmp_path: Path, plugins: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The values mean what they mean to a single node, no process shows them, and a plugin's problem stops nothing."""
+    required(Topology.check_installed)
+    monkeypatch.chdir(tmp_path)
+    Path("token").write_text("from a file")
+    settings = [
+        "plugins.audit.prefix=123",
+        "plugins.probe.text=true",
+        "plugins.probe.empty=",
+        "plugins.probe.limit=null",
+        'plugins.probe.hooks=[{"url": "http://a", "retries": null}]',
+        'plugins.probe.headers.X-Shop__Id="7"',
+        "plugins.probe.api_key= 4711-s3cret",
+        "plugins.probe.token_file=token",
+        'http.cors_origins=["https://app.example.com"]',
+    ]
+
+    with running_stack(data, *(f"--set={setting}" for setting in settings), **plugins) as (client, output):
+        (url,) = re.findall(r"console +(\S+)/", output)
+        assert httpx.get(f"{url}/probe").json() == {
+            "text": "true",
+            "empty": "",
+            "limit": None,
+            "hooks": [{"url": "http://a", "retries": None}],
+            "headers": {"X-Shop__Id": '"7"'},
+            "api_key": " 4711-s3cret",
+            "token": "from a file",
+        }
+        assert "the webhook is down" in httpx.get(f"{url}/health").text
+
+        client.put("1234", 1)
+        wait_until(lambda: '"1234"' in httpx.get(f"{url}/audit").text, timeout_s=60, what="the change is recorded")
+
+        pids = {name: int(pid) for name, pid in re.findall(r"(?m)^(node-1|worker-1) +\S+ +(\d+)", output)}
+        assert "s3cret" not in str([output, *(psutil.Process(pid).cmdline() for pid in pids.values())])
+
+        (config,) = re.findall(r"settings +(.+)", output)
+        subprocess.run([sys.executable, "-m", "kvcore.cli", "store", "migrate", f"--config={config}"], check=True)
+
+        # Without a node, the error and its headers come from NGINX.
+        os.kill(pids["node-1"], signal.SIGKILL)
+        response = httpx.get(f"{url}/kv/a", headers={"Origin": "https://app.example.com"})
+        assert response.is_server_error
+        assert response.headers["Access-Control-Allow-Origin"] == "https://app.example.com"
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_ignored_settings_are_named_last(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The notice has no value, and no variable of kvctl or Compose. The stack starts although /health needs a token."""
+    required(Topology.check_installed)
+    monkeypatch.chdir(tmp_path)
+    Path("kvcore.toml").write_text('store = "postgres://real-database/shop"')
+    ignored = dict.fromkeys(["KVCORE_AUTH__FILE", "KVCORE_CONFIG"], "real-file")
+    others = dict.fromkeys(["KVCORE_URL", "KVCORE_TOKEN", "KVCORE_PORT", "KVCORE_DATABASE"], "other")
+    options = [f"--set=auth.file={write_token_file(tmp_path, operator=new_token())}", "--set=auth.open_health=false"]
+
+    with running_stack(data, *options, **ignored, **others, KVCORE_CACHE__TTL_S="") as (_, output):
+        *_, sources, advice = output.splitlines()
+
+    assert sources.endswith(": KVCORE_AUTH__FILE, KVCORE_CONFIG, kvcore.toml")
+    assert "--set SETTING=VALUE" in advice
+    assert "real-" not in output
+
+
+@pytest.mark.servers
+def test_a_wrong_setting_is_refused_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error is that of a single node, and no folder with passwords is left."""
+    required(Topology.check_installed)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    with pytest.raises(SettingsError, match="did you mean 'ttl_s'"):
+        Topology(overrides={"cache.ttl": "60"})
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.servers
+def test_a_file_can_replace_a_password_of_the_stack(tmp_path: Path) -> None:
+    """A node refuses to get both."""
+    required(Topology.check_installed)
+    (tmp_path / "password").write_text("secret")
+
+    Topology(overrides={"cache.redis.password_file": str(tmp_path / "password")}).stop()
+
+
+@pytest.mark.parametrize(
+    ("tier", "lag_s", "readiness", "is_started"),
+    [
+        ({}, 0.1, 200, True),
+        ({"status": "down"}, 0.1, 200, False),
+        ({"breaker": "half-open"}, 0.1, 200, False),
+        ({"reads_only": True}, 0.1, 200, False),
+        ({"warnings": ["a replica is missing"]}, 0.1, 200, False),
+        ({}, 6.0, 200, False),
+        ({}, 0.1, 503, False),
+    ],
+)
+def test_a_start_waits_for_the_tiers_but_not_for_plugins(
+    monkeypatch: pytest.MonkeyPatch, tier: dict[str, object], lag_s: float, readiness: int, is_started: bool
+) -> None:
+    """A degraded node counts as started only if it is ready, its tiers have no fault, and its cache is confirmed."""
+    store = {"status": "up", "backend": "memory", "breaker": "closed", "ping_ms": 1} | tier
+    health = {"status": "degraded", "components": {"store": store}, "version": "1", "node": "a", "profile": "memory"}
+    responses = {
+        "/health": (200, json.dumps(health)),
+        "/health/ready": (readiness, ""),
+        "/metrics": (200, f"kvcore_cache_invalidation_lag_seconds {lag_s}\n"),
+    }
+    service = Service({"profile": "memory"})
+    monkeypatch.setattr(service, "_start_processes", lambda: None)
+    monkeypatch.setattr(service.nodes[0], "get", responses.get)
+    monkeypatch.setattr("deploy.servers.service._HEALTHY_TIMEOUT_S", 0)
+
+    with nullcontext() if is_started else pytest.raises(ServerError, match="all its tiers"), service:
+        pass
+
+
+@pytest.mark.parametrize("path", ["http.port", "worker.port", "plugins.resp.port"])
+def test_the_port_of_a_process_cannot_be_set(path: str) -> None:
+    """The stack would have to ignore the setting."""
+    with pytest.raises(ServerError, match=f"cannot share {path}"):
+        Topology(overrides={path: "9000"})
 
 
 def test_a_port_for_redis_clients_cannot_be_shared() -> None:
