@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.4.2"
-PREVIOUS_COMMIT: Final = "02b0898104ba1635f2308b0e95c53314c7558f2e"
+PREVIOUS_VERSION: Final = "0.4.3"
+PREVIOUS_COMMIT: Final = "b1b0a8ccb95686923da94447e44dc96133894ca6"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
