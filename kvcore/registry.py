@@ -535,7 +535,7 @@ def _check_result(hook: str, result: object) -> object:
             _check_item(hook, item)
     elif hook == "kvcore_settings":
         if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
-            raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
+            raise TypeError(f"expected a subclass of msgspec.Struct, got an instance of {type(result).__name__}")
         msgpack_decoder(result)  # raises if msgspec refuses an annotation
     elif hook == "kvcore_lifespan":
         if not isinstance(result, AbstractAsyncContextManager):

@@ -247,9 +247,10 @@ class _Converter:
             ]
             return _convert_single(type_, SourcedValue(items, source), path)
 
-        # Members for a type that has none: port.number = 1. This call always raises.
+        # Members for a type that has none: port.number = 1
         if isinstance(given, dict):
-            return self.convert_members({}, given, path)
+            member = _join((*path, [*given][-1]))
+            raise SettingsError(f"{member}: this setting does not exist; set {_join(path)} as a whole (from {source})")
 
         content = _convert_single(type_, given, path, strict=not given.text)
         # A list for a Struct: smtp = ["mail", 465]. msgspec has chosen the class, but it ignores surplus items.

@@ -236,6 +236,7 @@ def test_an_unusual_setting_arrives(resolve_various: Any, toml: str, expected: V
     [
         ('address = "10.0.0.1"', "address: a setting cannot have the type IPv4Address"),
         ("pair = [3, 4, 5]", "pair.2: this setting does not exist"),
+        ("hooks.0.retries = 1", "set plugins.various.hooks as a whole"),
         ("range.hihg = 7", "did you mean 'high'"),
         ("labels.zone = 1", "missing required field `team`"),
         ('hook = {api_token = "a", apiToken = "b"}', "api_token and apiToken are both set"),
