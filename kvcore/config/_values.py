@@ -231,6 +231,8 @@ class _Converter:
         # A table for a Struct: smtp = {port = 465}
         if isinstance(parts, dict) and records:
             record = _choose_record(records, parts, path, source, default)
+            if len(records) > 1 and not isinstance(default, get_class(record)):
+                default = None  # the user has chosen another class of the union
             return build_record(record, self.convert_members(build_table(record), parts, path, default), path, default)
 
         # A table for a dict: headers = {Accept = "text/plain"}

@@ -179,6 +179,18 @@ class Server(msgspec.Struct):
         self.url = self.url or f"mail:{self.port}"
 
 
+class Mail(msgspec.Struct, tag=True):
+    """A class of a union."""
+
+    pair: Pair[int] = Pair(1, 1)
+
+
+class Chat(msgspec.Struct, tag=True):
+    """Another class of that union, whose field has the same name."""
+
+    pair: Pair[int] = Pair(2, 2)
+
+
 class Various(msgspec.Struct, frozen=True, kw_only=True):
     """The settings that the generated Structs lack."""
 
@@ -190,6 +202,7 @@ class Various(msgspec.Struct, frozen=True, kw_only=True):
     names: dict[int, str] = {}
     address: IPv4Address | None = None
     server: Server = msgspec.field(default_factory=Server)
+    sink: Mail | Chat = msgspec.field(default_factory=Mail)
     prices: dict[str, Decimal] = {}
     text: str = ""
     key: Secret | None = None
@@ -219,6 +232,7 @@ def resolve_various(tmp_path: Path) -> Any:
         ('hooks = [{apiToken = "t"}]', Various(hooks=[Hook(Secret("t"))])),
         ("pair.second = 7", Various(pair=Pair(1, 7))),
         ("server.port = 9", Various(server=Server(9, "mail:9"))),
+        ('sink = {type = "Chat", pair.second = 7}', Various(sink=Chat(Pair(2, 7)))),
         ("pair = [3, 4]", Various(pair=Pair(3, 4))),
         ("range.high = 7", Various(range=Range(1, 7))),
         ('labels = {team = "a", zone = 1}', Various(labels={"team": "a", "zone": 1})),
