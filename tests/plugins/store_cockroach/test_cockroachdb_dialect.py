@@ -43,7 +43,7 @@ from tests.plugins.store_cockroach.calls import (
     query,
 )
 from tests.plugins.store_cockroach.conftest import SettingsFactory
-from tests.plugins.store_cockroach.disguise import disguise_as_cockroachdb
+from tests.plugins.store_cockroach.disguise import SUBSTITUTIONS, disguise_as_cockroachdb
 from tests.support.slow_link import SlowLink
 
 pytestmark = [postgresql_only, local_only]
@@ -103,6 +103,10 @@ async def test_the_tests_that_count_servers_suit_three_hosts(
     test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They otherwise meet three hosts and the default gc.ttlseconds only on CockroachDB."""
+    # The doctor pings all hosts at once, and each ping updates the same row. CockroachDB lets such statements wait for
+    # each other, but under SERIALIZABLE, PostgreSQL fails all but the first.
+    monkeypatch.setitem(SUBSTITUTIONS, "'serializable'", "'read committed'")
+
     async with AsyncExitStack() as stack:
         # The first host replies last.
         links = [SlowLink(test_db.hosts[0], round_trip_s=round_trip_s) for round_trip_s in (0.02, 0, 0)]
