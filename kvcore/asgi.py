@@ -57,7 +57,7 @@ class Application:
         An application that mounts this one must add this to its own lifespan.
 
         Raises:
-            PluginError: a plugin failed.
+            PluginError: an installed plugin is broken.
             RuntimeError: the node is already open.
             SettingsError: a backend cannot work with its settings.
             UnavailableError: a backend cannot be opened now.
@@ -65,6 +65,7 @@ class Application:
         if self._app is not None:
             raise RuntimeError("kvcore is already running")
 
+        self._plugins.collect("kvcore_commands")  # so that the same plugins are broken as for `kvctl serve`
         async with open_node(self._resolved, self._plugins) as node:
             app = build_app(node, self._plugins, is_mounted=True)
             gateway = NodeGateway(node, app, is_mounted=True)

@@ -2,7 +2,8 @@
 
 A plugin is a module that is named by an entry point in the group `kvcore.plugins`. Its functions with `@hookimpl` are
 called when a process starts. They must return at once, and must not be `async`. They may leave out arguments that they
-do not need, and may return None. If a hook raises an exception or returns the wrong type, the process does not start.
+do not need, and may return None. A node or worker does not start if a plugin cannot be imported, or if a hook lacks
+`@hookimpl`, raises an exception or returns the wrong type.
 
 The argument `settings` is the `Settings` of the node or worker. `plugin_settings` is an instance of the Struct that
 the same plugin returns from `kvcore_settings`, or None if it has none.
@@ -96,9 +97,9 @@ def kvcore_routes(
     They can inject `service` (a `Service`) and `grant` (a `Grant`), and declare the token that they need in
     `opt["access"]`. A plugin that wraps the store finds its wrapper in `store_wrappers`, a dict by `StoreWrapper.name`.
 
-    The errors of a handler become problem documents. If a route is invalid or its path is taken, all routes of its
-    plugin are left out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first
-    part of its body.
+    The errors of a handler become problem documents. If a route is invalid or its path is taken, no node or worker
+    starts, so a worker calls this hook too, but serves none of the routes. Paths of more than 1,024 characters get 404.
+    The headers of a response are sent with the first part of its body.
     """
 
 

@@ -25,6 +25,18 @@ def test_config_cannot_be_deleted(kvcore_client: Client) -> None:
         kvcore_client.delete("config/a")
 
 
+def test_config_cannot_expire(kvcore_client: Client) -> None:
+    """No check runs when a key expires, so the TTL itself is refused."""
+    with pytest.raises(RefusedByPluginError):
+        kvcore_client.put("config/a", 1, ttl_s=60)
+
+
+def test_no_prefix_can_cover_config(kvcore_client: Client) -> None:
+    """The store has no such key yet, but the queue could have one."""
+    with pytest.raises(RefusedByPluginError):
+        kvcore_client.delete_prefix("con")
+
+
 def test_the_readme_shows_this_plugin() -> None:
     """Only the docstring is left out."""
     _, _, code = (FOLDER / "kvcore_protect.py").read_text(encoding="utf-8").partition("\n\n")

@@ -43,7 +43,8 @@ ABSENT: Final = Condition(exists=False)
 class Write(msgspec.Struct, frozen=True, gc=False):
     """A put, or a delete if `value` is None.
 
-    A put may have either `ttl_s`, in whole seconds, or `expires_at_ms`, in milliseconds since 1970.
+    With the default `media_type`, the value must be valid JSON. A put may have either `ttl_s`, in whole seconds,
+    or `expires_at_ms`, in milliseconds since 1970.
 
     With a `condition`, the write is a transaction of one operation, and may have an `idempotency_key`: see
     `TransactionRequest`. `traceparent` and `requester` are the trace and the client of the write. They default to those
@@ -106,7 +107,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
             applies only if the patch creates the key.
         condition: As in `Write`.
         idempotency_key: As in `Write`, except that a patch may have one without a condition.
-        is_merge_checked: `merge` has passed `check_json`, so the service need not parse it again.
+        is_merge_checked: The node has checked the JSON of `merge`. The patch of a plugin is checked in any case.
         requester: As in `Write`.
     """
 
@@ -144,6 +145,7 @@ class Draft(Protocol):
 
         Raises:
             RequestError: one of the writes is not valid, or a plugin refuses it. None of them was added.
+            TypeError: a member has the wrong type. This error is a `RequestError` too, so that it becomes the result.
         """
 
 

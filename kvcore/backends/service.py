@@ -1,4 +1,4 @@
-"""The part of `KeyValueService` that plugins may use. The rest is internal."""
+"""The service as plugins get it. `kvcore.node.plugin_service` implements it."""
 
 import math
 from collections.abc import Sequence
@@ -27,6 +27,10 @@ class Service(Protocol):
 
     `caller` is the name of the writer, such as `Grant.name` or `PluginContext.caller`. The history and the write checks
     of plugins see this name, and each caller has its own idempotency keys.
+
+    Every method checks its arguments before it does anything. A wrong type raises `TypeError`. A value that HTTP would
+    refuse, such as invalid JSON, is a `RequestError` of its write or transaction. A call from another event loop than
+    the node's raises `RuntimeError`.
     """
 
     async def read(

@@ -6,15 +6,26 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvcore.cli._config import check_plugins
 from kvcore.cli._connection import Connection, connected, format_error
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli._status import format_summary
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import KvcoreError
+from kvcore.cli.settings import (
+    CacheUrl,
+    ConfigFile,
+    Overrides,
+    Profile,
+    QueueUrl,
+    StoreUrl,
+    hold_records,
+    load_settings,
+)
+from kvcore.errors import KvcoreError, PluginError
 from kvcore.system.environment import LOCAL_URL, URL_VARIABLE, complete_url
 from kvcore.system.secret import redact, redact_all
 from kvcore.system.signals import signal_handler
@@ -34,6 +45,7 @@ _LAST_RANK: Final = 2
 @connected
 def doctor(
     connection: Connection,
+    ctx: typer.Context,
     url: Annotated[
         list[str] | None,
         typer.Option(
@@ -89,7 +101,12 @@ def doctor(
     if not url or has_server_options:
         from kvcore.node.admin.doctor import examine
 
-        resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+        with hold_records():
+            tiers = {"store": store, "cache": cache, "queue": queue}
+            resolved, plugins = load_settings(profile, config, overrides, tiers)
+            with suppress(PluginError):  # `examine` reports the broken plugins
+                check_plugins(ctx, resolved, plugins)
+
         print_message("checking the servers of cache, queue and store")
         sections += asyncio.run(examine(resolved, plugins))
     elif not exercise:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcore.cli._config import build_plugin_commands
 from kvcore.cli._output import ExitCode
 from kvcore.cli.settings import (
     CacheUrl,
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 
 def serve(
+    *,
+    ctx: typer.Context,
     host: Annotated[str | None, typer.Option(help="The address to listen on (http.host).")] = None,
     port: Annotated[int | None, typer.Option(help="The port to listen on, or 0 for any free one (http.port).")] = None,
     store: StoreUrl = None,
@@ -63,6 +66,7 @@ def serve(
 
     with _handle_early_signals(), hold_records():
         resolved, plugins = load_settings(profile, config, overrides, options)
+        build_plugin_commands(plugins, ctx.find_root().command)  # a plugin with a wrong command is broken too
         with _configure_logging(resolved, plugins):
             from kvcore.http.server.run import run_node
 
@@ -70,6 +74,8 @@ def serve(
 
 
 def worker(
+    *,
+    ctx: typer.Context,
     host: Annotated[str | None, typer.Option(help="The address for /health and /metrics (worker.host).")] = None,
     port: Annotated[
         int | None, typer.Option(help="The port for /health and /metrics, or 0 for any free one (worker.port).")
@@ -93,6 +99,7 @@ def worker(
     options = {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue}
     with _handle_early_signals(), hold_records():
         resolved, plugins = load_settings(profile, config, overrides, options)
+        build_plugin_commands(plugins, ctx.find_root().command)  # a plugin with a wrong command is broken too
         _check_queue(resolved, plugins)
         # This source means that no cache was named, and that the shared store has turned the default cache off.
         if resolved.sources.get("cache.backend", "").startswith("default with"):

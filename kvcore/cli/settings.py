@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
 from kvcore.errors import SettingsError
 from kvcore.system.environment import CONFIG_VARIABLE
+from kvcore.system.secret import redact
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
@@ -72,6 +77,7 @@ def load_settings(
     # Options such as --port take precedence over --set.
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
 
+    hide_secrets_from_structlog()
     plugins = load_plugins()
     resolved = resolve(plugins, file=config, flags=flags)  # first, because its error names the driver's extra
     # The argument is the extra to recommend. Each profile has an extra of its name, except memory.
@@ -82,10 +88,34 @@ def load_settings(
 def hold_records() -> AbstractContextManager[None]:
     """Return `kvcore.node.logs.hold_records`, if the server is installed. Otherwise `load_settings` says so."""
     try:
+        from litestar import Litestar
+        from litestar.logging import LoggingConfig
+
         from kvcore.node import logs
     except ImportError:
         return nullcontext()
+
+    # By default, `Litestar(…)` replaces the handlers of `logging`, and with them the format and the redaction of the
+    # log. A plugin can build an application at any time, even in a request, so replace that default.
+    class UnchangedLogging(LoggingConfig):
+        def configure(self) -> Any:
+            return logging.getLogger
+
+    inspect.unwrap(Litestar.__init__).__kwdefaults__["logging_config"] = UnchangedLogging()
     return logs.hold_records()
+
+
+def hide_secrets_from_structlog() -> None:
+    """Let structlog print redacted lines to standard error. By default, its tracebacks show all local variables."""
+    if find_spec("structlog") is None:
+        return
+
+    import structlog
+
+    if not structlog.is_configured():
+        render = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
+        steps = [*structlog.get_config()["processors"][:-1], lambda *arguments: redact(render(*arguments))]
+        structlog.configure(steps, logger_factory=lambda *_: structlog.PrintLogger(sys.stderr))
 
 
 def load_plugin_settings(struct: type[T], config: Path | None = None) -> T:

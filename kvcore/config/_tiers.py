@@ -109,8 +109,7 @@ def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: SourcedValue) 
 
     scheme, separator, rest = text.partition("://")
     if not separator:
-        message = f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})"
-        raise SettingsError("; ".join([message, *map(str, plugins.broken)]))
+        raise SettingsError(f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})")
 
     name = plugins.by_scheme(kind, scheme.lower()).name
     url = f"{scheme.lower()}://{rest}"

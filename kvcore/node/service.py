@@ -64,7 +64,7 @@ from kvcore.wire.validation.entries import EntryValidator
 
 
 class KeyValueService:
-    """Reads and writes keys. Plugins know this class only as `kvcore.backends.service.Service`.
+    """Reads and writes keys. It trusts the types of its arguments, so plugins get a `CheckedService` instead.
 
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.

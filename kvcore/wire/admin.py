@@ -74,7 +74,7 @@ class BrokenPlugin(msgspec.Struct, frozen=True):
 
 
 class Plugins(msgspec.Struct, frozen=True):
-    """The installed plugins."""
+    """The installed plugins. `broken` is empty from 0.5.0 on, because a node with a broken plugin does not start."""
 
     loaded: Sequence[Plugin] = field(name="data")
     broken: Sequence[BrokenPlugin]

@@ -8,14 +8,15 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess
 
-TOKEN = "Tk-93hf72Lq"  # noqa: S105 - an example
+TOKEN = "Tk+93 hf/72Lq="  # noqa: S105 - an example
 PLUGIN = """
-import logging, threading, msgspec, structlog
+import logging, threading, httpx, litestar, msgspec, structlog
 import some_library, orders_helper
 from kvcore.plugin import Secret, hookimpl
 
 bound = structlog.get_logger().bind(part="early")
 logging.getLogger(__name__).info("imported")
+litestar.Litestar()
 structlog.configure(processors=[structlog.dev.ConsoleRenderer()])
 
 class Settings(msgspec.Struct):
@@ -28,6 +29,9 @@ def kvcore_settings():
 @hookimpl
 def kvcore_lifespan(plugin_settings):
     token = plugin_settings.token.reveal()
+    litestar.Litestar().logger.info("mounted")
+    client = httpx.Client(transport=httpx.MockTransport(lambda request: httpx.Response(200)))
+    client.get(f"http://chat/bot{token}/send", params={"key": token})
     extra = {"count": 2, "tags": [token], "level": 3, "key": 7, "fields": token}
     logging.getLogger("any.name").debug("debugged", extra=extra)
     some_library.work()
@@ -93,6 +97,16 @@ def test_a_line_has_its_fields(events: dict[str, Any]) -> None:
     expected = {"level": "debug", "level_": 3, "count": 2, "tags": ["******"], "fields": "******"}
     assert expected.items() <= events["debugged"].items()
     assert {"part": "early", "name": "******", "logger": "orders"}.items() <= events["bound 1"].items()
+
+
+def test_an_application_of_the_plugin_leaves_the_log_as_it_is(events: dict[str, Any]) -> None:
+    """The plugin builds one at its import, and one in a hook."""
+    assert events["mounted"]["logger"] == "litestar"
+
+
+def test_the_urls_of_httpx_have_no_secret(events: dict[str, Any]) -> None:
+    """The secret follows a word, and is encoded differently in the path and in the query."""
+    assert 'HTTP Request: GET http://chat/bot******/send?key=****** "HTTP/1.1 200 OK"' in events
 
 
 def test_no_line_has_the_secret(lines: list[str], events: dict[str, Any]) -> None:

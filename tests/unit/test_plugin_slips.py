@@ -1,6 +1,7 @@
 """A slip in a plugin is reported with its file and line, and switches off no protection."""
 
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -24,6 +25,7 @@ from kvcore.registry import GROUP, load_plugins
 from kvcore.testing.samples import version
 from kvcore_store_memory import MemoryStore
 from tests.support.fake_plugins import FakeSettings
+from tests.support.kvctl import KVCTL, kvctl
 
 HEAD = """\
 import contextlib, json, msgspec
@@ -52,10 +54,16 @@ BUGS = {
     "no encode": "class A(StoreWrapper):\n    def decode(*_): ...\n@hookimpl  # here\ndef kvcore_wrap_store(): return A",
     "lifespan": "@hookimpl\n@contextlib.asynccontextmanager\nasync def kvcore_lifespan():\n    raise RequestError('a')  # here\n    yield",
 }
+BROKEN = {name: BUGS[name] for name in ("import", "syntax", "hook", "result", "name", "argument", "async", "route")} | {
+    "no decorator": "def kvcore_lifespan(): ...  # here",
+    "wrapper": "@hookimpl\ndef kvcore_wrap_store():\n    1 / 0  # here",
+    "commands": "@hookimpl\ndef kvcore_commands():\n    1 / 0  # here",
+}
+"""The plugins that are found without opening a backend."""
 UNPROTECTED = {
     "no authenticator": "@contextlib.asynccontextmanager  # here\nasync def open_slip(*_):\n    yield" + FACTORY,
     "no context manager": "def open_slip(*_): ...  # here" + FACTORY,
-    "no decorator": "def kvcore_check_write(): ...  # here",
+    "check without decorator": "def kvcore_check_write(): ...  # here",
 }
 
 
@@ -63,6 +71,22 @@ UNPROTECTED = {
 def anyio_backend() -> str:
     """Use real time."""
     return "asyncio"
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    """Provide a function that installs a plugin of this source beside the bundled ones."""
+
+    def write(source: str) -> None:
+        (tmp_path / "slip-1.dist-info").mkdir()
+        (tmp_path / "slip-1.dist-info/METADATA").write_text("Metadata-Version: 2.1\nName: slip\nVersion: 1\n")
+        (tmp_path / "slip-1.dist-info/entry_points.txt").write_text("[kvcore.plugins]\nslip = slip\n")
+        (tmp_path / "slip.py").write_text(HEAD + source)
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+    yield write
+    sys.modules.pop("slip", None)
 
 
 @pytest.fixture
@@ -100,11 +124,68 @@ async def test_a_bug_is_reported_with_its_place(start: Any, source: str, caplog:
     assert re.search(find_place(source), report), report
 
 
-@pytest.mark.parametrize("source", UNPROTECTED.values(), ids=UNPROTECTED)
-async def test_a_node_does_not_start_without_a_protection(start: Any, source: str) -> None:
-    """It would serve everybody, or take every write."""
+@pytest.mark.parametrize("source", [*UNPROTECTED.values(), *BROKEN.values()], ids=[*UNPROTECTED, *BROKEN])
+async def test_a_node_does_not_start_with_a_broken_plugin(start: Any, source: str) -> None:
+    """It could serve everybody, or take every write."""
     with pytest.raises(KvcoreError, match=find_place(source)):
         await start(source)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("source", BROKEN.values(), ids=BROKEN)
+def test_kvctl_reports_a_broken_plugin_and_goes_on(install: Any, source: str) -> None:
+    """The check and the doctor fail, but the commands for the repair work."""
+    install(source)
+    for command, exit_code in (("config check --profile memory", 1), ("doctor --profile memory", 1), ("plugins", 0)):
+        result = kvctl(*command.split())
+        assert result.exit_code == exit_code, result.output
+        assert re.search(find_place(source), result.output), command
+
+    assert kvctl("store", "migrate", "--profile", "memory").exit_code == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["serve --profile memory", "worker --profile production"])
+@pytest.mark.parametrize("name", ["import", "route", "commands"])
+def test_a_process_exits_because_of_a_broken_plugin(install: Any, command: str, name: str) -> None:
+    """A worker also stops for a route, although it would not serve that route."""
+    install(BROKEN[name])
+    result = subprocess.run(
+        [*KVCTL, *command.split(), "--port=0"], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 1
+    assert re.search(find_place(BROKEN[name]), result.stderr), result.stderr
+
+
+COMMAND = """
+import structlog, typer
+log = structlog.get_logger().bind(plugin="slip")
+app = typer.Typer(name="slip")
+class Keys(msgspec.Struct):
+    api_key: Secret
+@app.command()
+def sync():
+    api_key = load_plugin_settings(Keys).api_key.reveal()
+    log.info("started")
+    try:
+        raise ConnectionError(api_key)
+    except OSError:
+        log.exception("failed")
+kvcore_settings = hookimpl(lambda: Keys)
+kvcore_commands = hookimpl(lambda: [app])
+"""
+
+
+def test_structlog_shows_no_secret_in_a_command(install: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its lines stay out of the results, and its tracebacks have no local variables."""
+    install(COMMAND)
+    monkeypatch.setenv("KVCORE_PLUGINS__SLIP__API_KEY", "9f8e7d6c5b4a")
+    result = subprocess.run([*KVCTL, "slip", "sync"], capture_output=True, text=True, timeout=60, check=True)
+
+    assert result.stdout == ""
+    assert "started" in result.stderr
+    assert result.stderr.endswith("ConnectionError: ******\n")
+    assert "api_key =" not in result.stderr
 
 
 @pytest.mark.parametrize("hook", ["kvcore_check_write", "kvcore_wrap_store"])

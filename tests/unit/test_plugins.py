@@ -1,4 +1,4 @@
-"""Loading plugins: one that cannot be loaded is skipped, and a hook that fails stops the start."""
+"""Loading plugins: a broken one stops a node, but is only listed for the other commands of kvctl."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ import typer
 from litestar import Router
 from typer.testing import CliRunner
 
+from kvcore import hookspecs
 from kvcore import plugin as public
 from kvcore.asgi import Application
 from kvcore.backends.authenticator import AuthenticatorFactory
@@ -57,7 +58,7 @@ def test_a_broken_plugin_does_not_stop_the_others(value: str) -> None:
     assert [broken.name for broken in plugins.broken] == ["bad"]
     assert plugins.choose("store", "memory").name == "memory"
     with pytest.raises(PluginError, match=r"'sqlight'.*memory.*'bad'"):
-        plugins.choose("store", "sqlight")
+        resolve(plugins, environment={}, flags={"store.backend": "sqlight", "cache": "none"})
 
 
 Wrapper = Generator[None, Any, Any]
@@ -175,16 +176,27 @@ def test_a_hook_that_fails_stops_the_start(hook: str) -> None:
 
 @every_hook
 @pytest.mark.parametrize("function", [_async_hook, lambda unknown: None])
-def test_a_plugin_with_a_wrong_signature_is_skipped(hook: str, function: Callable[..., object]) -> None:
-    """The results of the other plugins stay, but no process runs without a check of writes."""
+def test_a_plugin_with_a_wrong_signature_is_broken(hook: str, function: Callable[..., object]) -> None:
+    """The results of the other plugins stay."""
     result = RESULTS[hook]("a")
     plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function))
-    if hook == "kvcore_check_write":
-        with pytest.raises(PluginError, match="'bad'"):
-            call(plugins, hook)
-    else:
-        assert call(plugins, hook) == get_items("good", result)
+    assert call(plugins, hook) == get_items("good", result)
     assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)]
+
+
+@every_hook
+def test_a_hook_without_its_decorator_breaks_the_plugin(hook: str) -> None:
+    """Only a function of the plugin counts: not the specification of the hook, nor a module with that name."""
+    with pytest.raises(PluginError, match=rf"{hook} would not be called.*test_plugins\.py:\d+"):
+        load(bad=SimpleNamespace(**{hook: lambda: None})).refuse_broken()
+
+    load(a=SimpleNamespace(**vars(hookspecs)), b=SimpleNamespace(**{hook: sys})).refuse_broken()
+
+
+def test_a_plugin_without_hooks_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Its import may be its purpose."""
+    load_plugins(extra=[("tracker", SimpleNamespace())]).refuse_broken()
+    assert caplog.messages == ["the plugin 'tracker' (passed by the caller) has no function with @hookimpl"]
 
 
 @pytest.mark.parametrize("optional", [False, True])
@@ -217,7 +229,7 @@ def test_a_duplicate_name_or_scheme_fails_only_when_chosen() -> None:
 
 
 @pytest.mark.parametrize("fault", ["raises", "duplicate", "wrapper", "skipped wrapper"])
-def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
+async def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
     """It never falls back to open access, or to an authenticator without its wrapper."""
     hook = "kvcore_authenticators"
     bad = {
@@ -228,23 +240,28 @@ def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
     }[fault]
     good = implement(hook, lambda: None if fault == "raises" else RESULTS[hook]("a"))
     environment = {"KVCORE_PROFILE": "memory", "KVCORE_AUTH__MODE": "a"}
+
+    async def start() -> None:
+        plugins = load_plugins(extra=[("bad", bad), ("good", good)])
+        async with open_node(resolve(plugins, environment=environment), plugins):
+            pass
+
     with pytest.raises(PluginError, match="'bad'"):
-        resolve(load_plugins(extra=[("bad", bad), ("good", good)]), environment=environment)
+        await start()
 
 
 @pytest.mark.anyio
-async def test_a_node_calls_each_hook_once_and_logs_broken_plugins(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_node_calls_each_hook_once() -> None:
     """A hook gets the settings, and a parameter of its own keeps its default."""
     calls: list[object] = []
     good = plugin(
         kvcore_stores=lambda own=1: calls.append(own), kvcore_routes=lambda settings=None: calls.append(settings)
     )
-    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_unknown=bug))])
+    plugins = load_plugins(extra=[("good", good)])
     resolved = resolve(plugins, environment={"KVCORE_PROFILE": "memory"})
     async with open_node(resolved, plugins) as node:
         build_app(node, plugins)
         assert calls == [1, resolved.settings]
-    assert caplog.text.count("the plugin 'bad'") == 1
 
 
 @pytest.mark.anyio
@@ -283,20 +300,14 @@ def test_a_missing_driver_is_reported_when_its_backend_is_chosen() -> None:
 
 
 @pytest.mark.parametrize("section", ["cache", "queue", "store", "auth", "tracing"])
-def test_the_table_of_a_broken_plugin_is_ignored(section: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Choosing the plugin is still an error, and so are misspelled names."""
+def test_an_unknown_name_may_belong_to_a_broken_plugin(section: str) -> None:
+    """The settings are refused, and the error names that plugin."""
     plugins = load_plugins(extra=[("bad", plugin(kvcore_unknown=bug))])
-    flags = {"profile": "memory", f"{section}.acme.size": "1"}
-    resolve(plugins, environment={}, flags=flags)
-    assert f"[{section}.acme]" in caplog.text
     choice = {"auth": "auth.mode", "tracing": "tracing.exporter"}.get(section, f"{section}.backend")
-    with pytest.raises(PluginError, match="'bad'"):
-        resolve(plugins, environment={}, flags=flags | {choice: "acme"})
-    for typo in ("store.sqlit.path", "auth.token.name", f"{section}.size"):
-        with pytest.raises(SettingsError, match="does not exist"):
-            resolve(plugins, environment={}, flags=flags | {typo: "1"})
-    with pytest.raises(SettingsError, match="does not exist"):
-        resolve(load_plugins(), environment={}, flags=flags)
+    with pytest.raises(SettingsError, match=r"does not exist.*'bad'.*is broken"):
+        resolve(plugins, environment={}, flags={f"{section}.acme.size": "1"})
+    with pytest.raises(PluginError, match=r"is not installed.*'bad'.*is broken"):
+        resolve(plugins, environment={}, flags={choice: "acme"})
 
 
 ANNOTATED_PLUGIN = """

@@ -24,7 +24,6 @@ from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError, UnreadableValueError, unwrap
 from kvcore.hookspecs import hookimpl
 from kvcore.model import JSON, Entry
-from kvcore.node.admin.doctor import examine
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.testing import StoreConformance
@@ -168,15 +167,6 @@ async def test_a_broken_wrapper_stops_the_process(open_process: Any, hook: Calla
     with pytest.raises(PluginError, match="broken"):
         async with open_process(resolve_mapping(plugins, {"profile": "memory"}), plugins):
             pass
-
-
-async def test_the_doctor_reports_a_broken_wrapper() -> None:
-    """It is an error, because no node would start."""
-    plugins = _load(broken=_fail)
-    sections = await examine(resolve_mapping(plugins, {"profile": "memory"}), plugins)
-    assert [finding.level for section in sections if section.tier == "store" for finding in section.findings] == [
-        "error"
-    ]
 
 
 async def test_a_node_with_the_wrapper_of_the_guide_fails_only_a_damaged_value() -> None:

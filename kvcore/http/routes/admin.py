@@ -86,7 +86,7 @@ class NodeController(AdminController):
     @endpoint("GET", "/admin/plugins", operation_id="getPlugins", access="admin")
     async def get_plugins(self, plugins: PluginRegistry) -> wire.Plugins:
         """Return the installed plugins and their backends."""
-        return wire.Plugins(plugins.listing(), plugins.broken)
+        return wire.Plugins(plugins.listing(), broken=[])
 
 
 class ClusterController(AdminController):

@@ -21,7 +21,7 @@ from litestar.types import ASGIApp
 
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
-from kvcore.http.app import build_app, build_worker_app
+from kvcore.http.app import build_app, build_routes, build_worker_app
 from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.gateway import NodeGateway
@@ -65,6 +65,7 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
+    build_routes(plugins, resolved)  # a worker serves none of them, but must stop for the same plugins as a node
     _run(_serve_worker(resolved, plugins))
 
 

@@ -51,8 +51,6 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
 
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            if kind == "store":
-                plugins.collect("kvcore_wrap_store", resolved)  # raises if a node would not start
             if factory.diagnose is not None:
                 return await factory.diagnose(backend_settings)
             async with factory.open(backend_settings) as opened:
@@ -106,9 +104,9 @@ def clock_findings(ahead_ms: Mapping[str, int], max_ahead_ms: int) -> list[Findi
 def _plugin_findings(plugins: PluginRegistry) -> list[Finding]:
     return [
         Finding(
-            level="warning",
+            level="error",
             subject=f"plugin {broken.name}",
-            summary="could not be loaded",
+            summary="is broken, so no node or worker starts",
             evidence=broken.reason,
             remedy=f"repair or remove {broken.distribution}",
         )

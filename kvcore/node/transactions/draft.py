@@ -6,6 +6,7 @@ from typing import Final
 from kvcore.backends.operations import Write
 from kvcore.errors import RequestError
 from kvcore.model import Entry
+from kvcore.node.plugin_service import check_plugin_write
 
 
 class _NotLoaded(bytes):
@@ -13,6 +14,10 @@ class _NotLoaded(bytes):
 
 
 _NOT_LOADED: Final = _NotLoaded()
+
+
+class ComputeTypeError(TypeError, RequestError):
+    """A wrong type in `compute`. As a `RequestError`, it fails only its transaction, and keeps its message."""
 
 
 class TransactionDraft:
@@ -40,6 +45,7 @@ class TransactionDraft:
         self._own_writes = own_writes
         self._build_entry = build_entry
         self._read_keys: set[str] = set()
+        self._read_entries: dict[int, Entry] = {}  # by the `id` of the value
 
     def exists(self, key: str) -> bool:
         """Return True if a key exists. Its writes stay blind."""
@@ -49,19 +55,32 @@ class TransactionDraft:
         """Return the entry of a key, or None."""
         entry = self._find(key)
         self._read_keys.add(key)
-        if entry is None or key in self._value_keys or key in self._own_writes:
+        if entry is None:
+            return None
+
+        if key in self._value_keys or key in self._own_writes:
+            self._read_entries[id(entry.value)] = entry
             return entry
         return Entry(entry.version, _NOT_LOADED, expires_at_ms=entry.expires_at_ms)
 
     def write(self, *writes: Write) -> None:
         """Add all writes or none."""
-        for write in writes:
+        entries = {}
+        for given in writes:
+            if not isinstance(given, Write):
+                raise ComputeTypeError(f"each argument of Draft.write must be Write, not {type(given).__name__}")
+            if given.value is _NOT_LOADED:
+                raise RequestError("compute cannot write a value that was not loaded: get its key with needs_value")
+            try:
+                write = check_plugin_write(given, self._read_entries.get(id(given.value)))
+            except TypeError as error:
+                raise ComputeTypeError(str(error)) from None
+
             if write.key not in self._entries or write.condition is not None:
                 raise RequestError("compute can write only the keys that its transaction gets, without conditions")
-            if write.value is _NOT_LOADED:
-                raise RequestError("compute cannot write a value that was not loaded: get its key with needs_value")
+            entries[write.key] = self._build_entry(write, write.key in self._read_keys)
 
-        self._own_writes.update({write.key: self._build_entry(write, write.key in self._read_keys) for write in writes})
+        self._own_writes.update(entries)
 
     def _find(self, key: str) -> Entry | None:
         if key not in self._entries:

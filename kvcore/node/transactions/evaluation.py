@@ -7,6 +7,7 @@ no I/O and changes nothing that the node shares, except that it notes which clie
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import math
 import time
@@ -39,7 +40,7 @@ from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.tiers.deadlines import describe_request_deadline
-from kvcore.node.transactions.draft import TransactionDraft
+from kvcore.node.transactions.draft import ComputeTypeError, TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
 from kvcore.node.transactions.operations import RefusedWrite, TransactionOperation, TransactionResult, conditions_error
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
@@ -479,12 +480,15 @@ class Evaluation:
         return results
 
     def _compute(
-        self, compute: Callable[[Draft], None], pending: PendingTransaction, own_writes: dict[str, Entry]
+        self, compute: Callable[[Draft], object], pending: PendingTransaction, own_writes: dict[str, Entry]
     ) -> RequestError | None:
         """Let the function of a request add its writes to `own_writes`. Return the error that it raises, if any."""
         started_at = time.perf_counter()
         try:
-            compute(self._build_draft(pending, own_writes))
+            returned = compute(self._build_draft(pending, own_writes))
+            if returned is not None and inspect.iscoroutine(returned):
+                returned.close()
+                raise ComputeTypeError("TransactionRequest.compute must not be async, because nothing would await it")
         except RequestError as error:
             return without_frames(error)
         except ClockSkewError:

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import lru_cache
 from typing import Final, Protocol
 
@@ -19,6 +18,7 @@ _TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 _MEDIA_TYPE: Final = re.compile(
     rb"TOKEN/TOKEN(?:[ \t]*+;[ \t]*+(?:TOKEN=(?:TOKEN|\"(?:[ !#-\[\]-~]|\\[ -~])*+\"))?)*+".replace(b"TOKEN", _TOKEN)
 )
+BINARY: Final = "application/octet-stream"
 _MAX_MEDIA_TYPE_BYTES: Final = 255
 _JSON_TYPE: Final = re.compile(
     rb"(?:application|text)/json[ \t]*+(?:;(?!.*charset=[\"']?+(?!utf-?8|us-ascii|iso-8859-1)).*)?", re.IGNORECASE
@@ -160,17 +160,34 @@ def check_expiry(expires_at_ms: int | None, now_ms: int) -> None:
         raise RequestError(f"the entry expires more than {MAX_TTL_S} seconds from now")
 
 
-def detect_media_type(value: bytes) -> str:
+class ParsedJson(str):
+    """The media type `application/json`, with the `value` that has passed `check_json`."""
+
+    __slots__ = ("value",)
+    value: bytes
+
+
+def detect_media_type(value: bytes, *, for_write: bool = False) -> str:
     """Return the media type for bytes that come without one, such as a string of Redis.
 
     The result is `application/json` if a node accepts the bytes as JSON, and otherwise `application/octet-stream`. For
     example, a node accepts `41`, but not `007`, `1e999` or an object with a repeated member.
+
+    With `for_write`, use the result only as the `media_type` of a `Write`. It remembers the value, so that the service
+    need not parse that value again.
     """
-    if _MAY_BE_JSON.match(value):
-        with suppress(RequestError):
-            check_json(value)
-            return JSON
-    return "application/octet-stream"
+    if not _MAY_BE_JSON.match(value):
+        return BINARY
+    try:
+        check_json(value)
+    except RequestError:
+        return BINARY
+
+    if not for_write:
+        return JSON
+    media_type = ParsedJson(JSON)
+    media_type.value = bytes(value)
+    return media_type
 
 
 @lru_cache(maxsize=256)
@@ -181,7 +198,7 @@ def parse_media_type(content_type: bytes) -> str:
         InvalidRequestError: it is invalid or too long.
     """
     if not content_type:
-        return "application/octet-stream"
+        return BINARY
     if len(content_type) > _MAX_MEDIA_TYPE_BYTES or not _MEDIA_TYPE.fullmatch(content_type):
         raise InvalidRequestError(
             f"Content-Type must be a media type, such as text/plain, of at most {_MAX_MEDIA_TYPE_BYTES} bytes"
@@ -215,4 +232,4 @@ def parse_embedded_value(embedded: EmbeddedValue, media_type: str | None) -> tup
     value = embedded.binary_value or b""
     if media_type == JSON:
         check_json(value)
-    return value, media_type or "application/octet-stream"
+    return value, media_type or BINARY

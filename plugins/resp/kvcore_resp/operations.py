@@ -63,7 +63,7 @@ class Database(msgspec.Struct, frozen=True):
 
     def build_write(self, name: bytes, value: bytes) -> Write:
         """Return the write of a value without an expiry. Raise `RequestError` if kvcore cannot store it."""
-        return Write(self.key(name, value), value, detect_media_type(value))
+        return Write(self.key(name, value), value, detect_media_type(value, for_write=True))
 
 
 def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms: int) -> Write:

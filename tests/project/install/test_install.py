@@ -188,6 +188,15 @@ def test_the_client_and_kvctl_work_without_the_server(wheel: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_a_node_starts_without_any_driver(wheel: Path, tmp_path: Path) -> None:
+    """A bundled plugin that needed an optional library would stop every node. All extras of a node include this one."""
+    kvctl = str(install(tmp_path, PINNED, f"{wheel}[server]") / "kvctl")
+    run(kvctl, "config", "check", "--profile", "memory", cwd=tmp_path, PYTHONPATH="")
+    with running_node(kvctl, "serve", "--profile", "memory") as url:
+        assert httpx.put(f"{url}/kv/a", content=b"1", trust_env=False).status_code == 200
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["django==4.2.*", "django", "litestar==2.12.* sniffio", "litestar"])
 def test_an_adapter_works_without_extras(wheel: Path, tmp_path: Path, framework: str) -> None:
     """The documented configuration works with an old and the newest version of its framework, without the other."""

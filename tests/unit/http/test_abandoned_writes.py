@@ -16,9 +16,9 @@ from litestar.background_tasks import BackgroundTask
 from litestar.di import NamedDependency
 
 from kvcore.backends.operations import Write
+from kvcore.backends.service import Service
 from kvcore.hookspecs import hookimpl
 from kvcore.model import Entry, version_at, version_ms
-from kvcore.node.service import KeyValueService
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS, loop_ms
@@ -157,7 +157,7 @@ async def test_a_route_of_a_plugin_can_write_after_its_response() -> None:
     """Nobody waits for that write, so nobody can abandon it."""
 
     @post("/later")
-    async def later(service: NamedDependency[KeyValueService]) -> Any:
+    async def later(service: NamedDependency[Service]) -> Any:
         async def write() -> None:
             await asyncio.sleep(1)  # virtual time
             await service.write([Write("a", b"2")])

@@ -20,11 +20,12 @@ from litestar.types import Receive, Scope, Send
 
 from kvcore.backends.authenticator import Grant
 from kvcore.backends.operations import ReadResult
+from kvcore.backends.service import Service
 from kvcore.config import resolve
+from kvcore.errors import PluginError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
-from kvcore.node.service import KeyValueService
 from kvcore.registry import load_plugins
 from kvcore.system.secret import Secret
 from tests.unit.http.protocol_harness import ProtocolHarness
@@ -104,9 +105,7 @@ class Features(Controller):
     """One route for each feature of Litestar."""
 
     @get("/read/{key:str}")
-    async def read(
-        self, key: FromPath[str], service: NamedDependency[KeyValueService], grant: NamedDependency[Grant]
-    ) -> bytes:
+    async def read(self, key: FromPath[str], service: NamedDependency[Service], grant: NamedDependency[Grant]) -> bytes:
         grant.check("read", key)
         (result,) = await service.read([key])
         assert isinstance(result, ReadResult)
@@ -199,12 +198,12 @@ async def test_the_rule_of_a_plugin_opens_no_core_route(handler: Any) -> None:
     "decorator",
     [get("/keys"), post("/kv"), get("/kv/mine"), get("/first"), get("/{a:nope}"), get("/a", opt={"access": "opne"})],
 )
-async def test_an_invalid_route_is_left_out_with_those_of_its_plugin(decorator: Any) -> None:
-    """The route would otherwise be unreachable, or accept any token. The node and the other plugins work."""
-    async with serve(stub(get("/beside")), stub(decorator), earlier=[stub(get("/first"))]) as client:
-        statuses = [(await client.get(path)).status_code for path in ("/keys", "/first", "/beside")]
-        assert statuses == [200, 200, 404]
-        assert [broken["name"] for broken in (await client.get("/admin/plugins")).json()["broken"]] == ["routes"]
+async def test_an_invalid_route_stops_the_start(decorator: Any) -> None:
+    """The route would otherwise be unreachable, or accept any token. The error names only its plugin."""
+    with pytest.raises(PluginError, match=r"^the plugin 'routes'") as caught:
+        async with serve(stub(get("/beside")), stub(decorator), earlier=[stub(get("/first"))]):
+            pass
+    assert "'earlier'" not in str(caught.value)
 
 
 async def test_a_route_can_log_and_replace_the_common_headers() -> None:

@@ -16,7 +16,7 @@ from litestar.types import Receive, Scope, Send
 from kvcore.asgi import Application
 from kvcore.config import resolve
 from kvcore.hookspecs import hookimpl
-from kvcore.http.app import build_app, build_routes, build_worker_app
+from kvcore.http.app import _get_core_litestar, build_app, build_worker_app
 from kvcore.http.responses import Response
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.registry import load_plugins
@@ -126,8 +126,7 @@ async def test_no_foreign_page_reaches_the_route_of_a_plugin(kind: str, settings
 @pytest.mark.parametrize(("kind", "settings"), [("node", {}), ("node", NONE), ("mounted", {}), ("worker", {})])
 async def test_no_foreign_page_reaches_a_route_of_kvcore(kind: str, settings: dict[str, str]) -> None:
     """Each path refuses each method, under the node's own name and under that of the page."""
-    plugins = load_plugins()
-    routes = build_routes(plugins, resolve(plugins, environment={})).route_handler_method_map
+    routes = _get_core_litestar().route_handler_method_map
     rebound = {"Host": "page.example:8000", "Origin": "http://page.example:8000", "Sec-Fetch-Site": "same-origin"}
     async with serve(kind, settings) as client:
         for path in (re.sub(r"\{.*?\}", "a", pattern) for pattern in routes):

@@ -16,7 +16,7 @@ import pytest
 from kvcore.backends.operations import TransactionRequest
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
-from kvcore.http.app import build_routes
+from kvcore.http.app import _get_core_litestar
 from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
@@ -152,8 +152,7 @@ async def is_unchanged(node: Node, guard: Guard) -> bool:
 @pytest.mark.parametrize("fast_path", [False, True])
 async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
     """The check sees the key, the value and the caller. A new route must be added here."""
-    plugins = load_plugins()
-    routes = build_routes(plugins, resolve_mapping(plugins, {})).route_handler_method_map
+    routes = _get_core_litestar().route_handler_method_map
     unsafe = {
         f"{method} {path.replace(KEY_PATH, '/kv/{key}')}"
         for path, handlers in routes.items()
@@ -334,11 +333,3 @@ async def test_a_node_does_not_start_without_the_check_of_a_broken_plugin(hooks:
     with pytest.raises(PluginError, match="'bad'"):
         async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins):
             pass
-
-
-async def test_a_broken_plugin_stops_the_start_whatever_its_check_is_called() -> None:
-    """`specname` lets the function have any name."""
-    plugin = SimpleNamespace(protect=hookimpl(specname="kvcore_check_write")(lambda unknown_argument: refuse_k))
-    plugins = load_plugins(extra=[("bad", plugin)])
-    with pytest.raises(PluginError, match="'bad'"):
-        plugins.collect("kvcore_check_write", resolve_mapping(plugins, {"profile": "memory"}))

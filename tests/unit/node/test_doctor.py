@@ -51,7 +51,7 @@ async def test_the_doctor_reports_tiers_clocks_and_plugins() -> None:
     assert [(finding.level, finding.summary) for finding in findings["store"]] == [("ok", "a fake")]
     assert [(finding.level, finding.subject) for finding in findings[None]] == [
         ("error", "clock"),
-        ("warning", "plugin bad"),
+        ("error", "plugin bad"),
     ]
 
 

@@ -44,7 +44,7 @@ export async function showSettings() {
       requestJson("/admin/plugins", { scope: "admin" }),
     ]);
     setChildren(byId("settings"), ...createGroups(settings.data));
-    setChildren(byId("plugins").tBodies[0], ...plugins.data.map(pluginRow), ...plugins.broken.map(brokenRow));
+    setChildren(byId("plugins").tBodies[0], ...plugins.data.map(pluginRow));
     byId("all-settings").hidden = false;
     showMatching();
   } catch (error) {
@@ -140,16 +140,5 @@ function pluginRow({ name, distribution, backends, hooks }) {
     element("th", { scope: "row" }, name),
     element("td", {}, distribution),
     element("td", {}, (descriptions.length ? descriptions : hooks).join("; ")),
-  );
-}
-
-/** @param {{name: string, distribution: string, reason: string}} broken */
-function brokenRow({ name, distribution, reason }) {
-  return element(
-    "tr",
-    { class: "down" },
-    element("th", { scope: "row" }, name),
-    element("td", {}, distribution),
-    element("td", {}, `Not loaded: ${reason}`),
   );
 }
