@@ -27,6 +27,7 @@ from kvcore.node.logs import (
     announce,
     configure,
     hash_key,
+    hold_records,
     line_handler,
     log_fields,
     set_node_name,
@@ -146,6 +147,39 @@ def test_shortening_a_message_reveals_no_password() -> None:
     """Without the `@` after it, the beginning of a password would not be recognized."""
     message = " " * 7975 + "amqp://user:swordfish-and-more@host" + " " * 10_000
     assert "swordfish" not in format_record(record("%s", message))
+
+
+def test_a_field_is_redacted_together_with_its_name() -> None:
+    """That holds at every depth, and the other fields keep their types."""
+    line = json.loads(format_record(record(db_password=1234, form=[{"user": "ada", "password": "Form-71kq"}], tries=2)))
+    expected = {"db_password": "******", "form": [{"user": "ada", "password": "******"}], "tries": 2}
+    assert expected.items() <= line.items()
+
+
+def test_a_field_cannot_cost_its_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large value is left out before it is redacted, and so is a value that cannot be written."""
+    circle: list[object] = []
+    circle.append(circle)
+    unprintable = type("Unprintable", (), {"__str__": lambda _: 1 / 0})()
+    fields = {"circle": circle, "odd": unprintable, "items": ["a"] * 200_000, "text": "a" * 200_000, "number": 10**5000}
+
+    redacted: list[object] = []
+    monkeypatch.setattr("kvcore.node.logs.redact_all", lambda value: redacted.append(value) or value)
+    line = json.loads(format_record(record(exc_info=failure("down"), key=unprintable, small=1, **fields)))
+
+    assert line["exception"].endswith("ValueError: down")
+    assert [name for name in fields if not line[name].startswith("[left out: ")] == []
+    assert redacted == [{"small": 1}]
+
+
+@pytest.mark.usefixtures("_root_logger")
+def test_held_records_neither_enable_debug_lines_nor_raise(capsys: pytest.CaptureFixture[str]) -> None:
+    """A library with its own handler would print its debug lines without redaction."""
+    with hold_records():
+        assert not logging.getLogger("library").isEnabledFor(logging.DEBUG)
+        logging.getLogger().handlers[-1].handle(record("using the port %d", "80"))
+
+    assert "using the port %d" in capsys.readouterr().err
 
 
 def test_a_json_line_names_the_node_the_request_the_trace_and_the_key() -> None:
