@@ -16,6 +16,8 @@ from kvcore.errors import PluginError
 from kvcore.plugin import AuthenticatorFactory, Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.secret import redact
+from tests.support.fake_plugins import FakePlugin
+from tests.support.fakes import FakeCache
 from tests.support.kvctl import kvctl
 
 
@@ -303,6 +305,40 @@ class Nested(msgspec.Struct, kw_only=True):
     url: str = msgspec.field(default_factory=lambda: os.environ["NOT_SET"])
     pair: Pair[int]
     timeout_s: float = 1
+
+
+class Limit(msgspec.Struct):
+    """A table that may be empty."""
+
+    keys: int = 1
+
+
+class Group(msgspec.Struct):
+    """An entry with such a table."""
+
+    limit: Limit
+
+
+class Mappings(msgspec.Struct):
+    """The settings of a backend, with tables whose names the user chooses."""
+
+    limits: dict[str, Limit] = {}
+    groups: dict[str, Group] = {}
+    listed: list[Group] = []
+    options: dict[str, str] = {}
+
+
+def test_the_mappings_of_a_backend_keep_what_they_are_given() -> None:
+    """An empty table is an entry with the defaults, and a URL may have a password, which the output hides."""
+    factory = msgspec.structs.replace(FakePlugin().factory("mapped", FakeCache), settings=Mappings)
+    plugins = load_plugins(extra=[("mapped", SimpleNamespace(kvcore_caches=hookimpl(lambda: [factory])))])
+    options = {"proxy_url": "http://shop:Px-40tbz@proxy:3128"}
+    table = {"limits": {"a": {}}, "groups": {"a": {"limit": {}}}, "listed": [{"limit": {}}], "options": options}
+
+    resolved = resolve_mapping(plugins, {"cache": {"backend": "mapped", "mapped": table}})
+
+    assert resolved.backends["cache"] == Mappings({"a": Limit()}, {"a": Group(Limit())}, [Group(Limit())], options)
+    assert "Px-40tbz" not in str(resolved.flatten())
 
 
 def test_the_template_is_valid_with_a_nested_table(
