@@ -15,7 +15,7 @@ from typing import Any, Self
 import pytest
 
 from deploy.servers.nodes import NodeProcess
-from kvcore.client import Client
+from kvcore.client import Client, _memo_results
 from tests.support.annotations import FUTURE_IMPORT, USUAL_HEADER
 
 APPLICATION = """
@@ -153,6 +153,13 @@ def test_the_remedy_for_self_works(
         caplog.clear()
         assert memoize(User.as_user)(User("Ada")) == User("Ada")
         assert caplog.text == ""
+
+
+def test_a_hit_of_plain_json_is_not_searched_for_models(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That search would make a hit many times slower."""
+    data = _memo_results.encode_result([{"id": 1}], _memo_results.UNRESOLVED)
+    monkeypatch.setattr(_memo_results, "walk", pytest.fail)
+    assert _memo_results.decode_result(data, _memo_results.UNRESOLVED) == [{"id": 1}]
 
 
 def test_a_hit_keeps_its_type_if_the_return_type_is_unknown(embedded: NodeProcess, key: str) -> None:
