@@ -55,7 +55,14 @@ SLIPS: list[object] = [
     *(Text("a"), Text("text/plain"), *Name, detect_media_type(b"[]", for_write=True)),
     *(b"", b"hello", b'"\xff"', b"NaN", b"1e999", b'{"a":1,"a":2}', b"[" * 63 + b"]" * 63, b"[" + b"1," * 40_000),
     *(bytearray(b"2"), memoryview(b'{"b":3}'), msgspec.Raw(b"4")),
-    *(ABSENT, Condition(), WRONG.Condition(7), WRONG.Condition("x"), WRONG.Condition(exists="no"), WRONG.Condition(b"a")),
+    *(
+        ABSENT,
+        Condition(),
+        WRONG.Condition(7),
+        WRONG.Condition("x"),
+        WRONG.Condition(exists="no"),
+        WRONG.Condition(b"a"),
+    ),
     *(WRONG.Requester("3"), WRONG.Requester(2**40), WRONG.KeyRange(1), KeyRange("\0"), KeyRange(end="\ud800")),
     *(("a", None), WRONG.Position(1, None), WRONG.Position("a", "x"), Get("a"), WRONG.Write("a", "1"), [Write("a")]),
 ]
@@ -88,9 +95,13 @@ def compute(write: Any, get: Get) -> TransactionRequest:
 
 WRITES = spoil(st.builds(Write, KEYS, st.sampled_from([b"1", b'{"a":1}', None]), ttl_s=st.sampled_from([None, 3600])))
 PATCHES = st.builds(Patch, KEYS, increment=st.just(1)) | st.builds(Patch, KEYS, merge=st.just(b'{"c":1}'))
-OTHERS = st.builds(Get, KEYS) | st.builds(Check, KEYS, st.just(Condition())) | st.builds(Check, KEYS, value=st.just(b"1"))
+OTHERS = (
+    st.builds(Get, KEYS) | st.builds(Check, KEYS, st.just(Condition())) | st.builds(Check, KEYS, value=st.just(b"1"))
+)
 OPERATIONS = st.lists(WRITES | spoil(PATCHES) | spoil(OTHERS), min_size=1, max_size=2)
-REQUESTS = spoil(st.builds(TransactionRequest, OPERATIONS) | st.builds(compute, WRITES | VALUES, spoil(st.builds(Get, KEYS))))
+REQUESTS = spoil(
+    st.builds(TransactionRequest, OPERATIONS) | st.builds(compute, WRITES | VALUES, spoil(st.builds(Get, KEYS)))
+)
 CALLS = st.one_of(
     call("write", writes=st.tuples(WRITES), ack=None, caller="plugin"),
     call("write", writes=st.tuples(WRITES)),

@@ -29,6 +29,7 @@ from kvcore.plugin import (
     ResponseTooLargeError,
     Service,
     TransactionRequest,
+    ValueTooLargeError,
     Version,
     Write,
     detect_media_type,
@@ -230,7 +231,7 @@ class CommandTransaction:
         for operation in self._operations:
             is_script = operation.script is not None
             try:
-                replies.append(operation.apply(draft, allowance) if is_script else operation.apply(draft))
+                replies.append(operation.apply(draft, allowance) if is_script else self._run(operation, draft))
             except (CommandError, RefusedByPluginError) as error:
                 replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
                 if is_script:  # an error of the compiler can quote the whole source
@@ -240,6 +241,17 @@ class CommandTransaction:
                     break
                 raise
         return replies
+
+    def _run(self, operation: KeyOperation, draft: Draft) -> Reply:
+        try:
+            return operation.apply(draft)
+        except (RefusedByPluginError, ValueTooLargeError) as error:
+            # `EXPIRE` writes the stored value again, so the reason can quote that value or give its size.
+            if operation.hides_values and "read" not in self._grant.scopes:
+                raise error.with_message(
+                    "this change of the expiry is refused: a token with the scope read gets the reason"
+                ) from None
+            raise
 
 
 class Storage:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import tracemalloc
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -18,6 +20,9 @@ from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.plugin import (
     Entry,
+    ProposedWrite,
+    RefusedByPluginError,
+    hookimpl,
     version_at,
     version_ms,
     version_stamp,
@@ -274,6 +279,33 @@ def test_each_command_needs_its_grant(connect: Connect) -> None:
             assert clients["shop"].pipeline(("MULTI",), words, ("EXEC",))[1].startswith("-"), line
 
     assert clients["shop"].pipeline(("SET", "shop:1", 1), ("KEYS", "shop:*")) == ["+OK", [b"shop:1"]]
+
+
+@pytest.mark.parametrize("command", [("EXPIRE", "a", 60), ("PERSIST", "a")], ids=str)
+class TestRefusedExpiry:
+    """A check of writes gets the stored value, and may quote it."""
+
+    @pytest.fixture
+    def kvcore_plugins(self) -> dict[str, object]:
+        """Add a check that refuses all but the first write."""
+        numbers = itertools.count()
+
+        def check(write: ProposedWrite) -> None:
+            if next(numbers):
+                raise RefusedByPluginError(repr(write.value))
+
+        return {"quoting": SimpleNamespace(kvcore_check_write=hookimpl(lambda: check))}
+
+    def test_only_a_reader_gets_the_reason(self, connect: Connect, command: Words) -> None:
+        """That holds in a transaction too."""
+        root, writer = connect("root"), connect("writer")
+        assert root("SET", "a", "alice", "EX", 600) == "+OK"
+        assert "alice" in root(*command)
+
+        *_, (in_transaction,) = writer.pipeline(("MULTI",), command, ("EXEC",))
+        for reply in (writer(*command), in_transaction):
+            assert reply.startswith("-REFUSED")
+            assert "alice" not in reply
 
 
 def test_the_password_is_a_token(connect: Connect) -> None:
