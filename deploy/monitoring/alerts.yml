@@ -6,8 +6,8 @@
 # Some thresholds depend on a setting, which a comment names. If you change the setting, change the threshold too.
 #
 # A rate stays above 0 for the length of its range after the last event. With [5m] and `for: 5m`, a fault of 30 seconds would
-# raise an alert when it has long been over. So a rule about the present looks back only two minutes. That is the shortest
-# range that holds two samples if Prometheus scrapes once a minute.
+# raise an alert when it has long been over. So a rule about the present looks back only two minutes. A rate needs two
+# samples, so Prometheus must scrape at least every 30 seconds. With one scrape a minute, a missed scrape would reset the alert.
 
 groups:
   - name: kvcore-processes

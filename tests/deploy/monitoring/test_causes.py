@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from pathlib import Path
@@ -222,6 +223,27 @@ def test_failures_in_bursts_raise_an_alert(alert: str, tmp_path: Path) -> None:
     series = make_fault(alert, lambda minute: minute % 20 == 10)
 
     assert_query(tmp_path, series, has_fired(alert, "30s"), {110: {"{}": 1}})
+
+
+def test_a_missed_scrape_does_not_reset_an_alert(tmp_path: Path) -> None:
+    """At the longest interval that the guide allows, an alert keeps firing although every fifth scrape fails."""
+    guide = (MONITORING / "README.md").read_text(encoding="utf-8")
+    (interval_s,) = map(int, re.findall(r"Scrape at least every (\d+) seconds", guide))
+    samples = ["stale" if scrape % 5 == 4 else str(600 * scrape) for scrape in range(1800 // interval_s)]
+
+    # Each sample lies between two evaluations, as in a real server.
+    series = {
+        "series": f'kvcore_http_limited_total{{{NODE}, limit="connections"}}',
+        "values": "_ " + " _ ".join(samples),
+    }
+    query = 'count(ALERTS{alertname="KvcoreAtLimit", alertstate="firing"})'
+    checks = [{"expr": query, "eval_time": f"{minute}m", "exp_samples": [{"value": 1}]} for minute in range(15, 30)]
+    test = {"interval": f"{interval_s * 500}ms", "input_series": [series], "promql_expr_test": checks}
+    content = {"rule_files": [str(MONITORING / "alerts.yml")], "evaluation_interval": f"{interval_s}s", "tests": [test]}
+
+    path = tmp_path / "test.yml"
+    path.write_text(json.dumps(content), encoding="utf-8")
+    promtool("test", "rules", path)
 
 
 def test_a_repaired_token_file_ends_its_alert(tmp_path: Path) -> None:
