@@ -80,11 +80,38 @@ def test_a_registry_is_off_until_the_owner_turns_it_on(name: str) -> None:
     assert "actions/checkout" not in str(job)
 
 
+def read_pages() -> dict[str, str]:
+    """Return the texts that tell a user what to install, by their paths."""
+    patterns = ("*.md", "docs/**/*.md", "*/README.md", "*/*/README.md")
+    files = [file for pattern in patterns for file in ROOT.glob(pattern) if not file.parent.name.startswith(".")]
+    return {str(file.relative_to(ROOT)): file.read_text(encoding="utf-8") for file in files}
+
+
 def test_no_page_installs_kvcore_by_name() -> None:
     """Until kvcore is published, its name in a registry may belong to anybody."""
-    command = re.compile(r"\b(?:pipx?|npm|uv|docker) (?:install|add|pull) (?:-\S+ )*['\"]?kvcore\b")
-    pages = [page for pattern in ("*.md", "docs/**/*.md", "*/*/README.md") for page in ROOT.glob(pattern)]
-    assert [page for page in pages if command.search(page.read_text(encoding="utf-8"))] == []
+    command = re.compile(r"\b(?:pipx?|npm|uv|uv tool|docker) (?:install|add|pull) (?:-\S+ )*['\"]?kvcore\b")
+    assert [name for name, text in read_pages().items() if command.search(text)] == []
+
+
+def test_a_command_that_installs_a_plugin_names_the_clone() -> None:
+    """A plugin requires kvcore, so without the clone in the same command, pip and uv may ask a registry for kvcore."""
+    command = re.compile(r"\b(?:pipx? install|pipx runpip \S+ install|uv tool install|uv add) ([^`#\n]+)")
+    unsafe = []
+    for name, text in read_pages().items():
+        # `pipx inject` installs each of its arguments separately, so it does not help to name the clone.
+        unsafe += re.findall(r"pipx inject \w.*", text)
+
+        for match in command.finditer(text):
+            words = [word.strip("'").partition("[")[0] for word in match[1].split()]
+            paths = {word for word in words if re.match(r"[.~/]|examples/|extra-packages/", word)}
+
+            # The guide for plugins begins in the folder of a new plugin, and `runpip` does not work in the clone.
+            is_in_plugin = "runpip" in match[0] or (name == "docs/extend/plugins.md" and paths == {"."})
+            clones = {"/path/to/kvcore"} if is_in_plugin else {"/path/to/kvcore", "."}
+            if paths and paths.isdisjoint(clones):
+                unsafe.append(f"{name}: {match[0]}")
+
+    assert unsafe == []
 
 
 def test_the_npm_package_has_the_version_of_kvcore() -> None:
