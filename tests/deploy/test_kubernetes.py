@@ -186,3 +186,13 @@ def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
     page = (ROOT / "docs/use/http-api.md").read_text(encoding="utf-8")
     documented = set(re.findall(r"`(?:GET|PUT|POST|DELETE) (/[a-z-]+)", page))
     assert documented - {re.findall("/[a-z]*", path)[0] for path in routed} == {"/admin", "/metrics"}
+
+
+def test_the_images_of_redis_have_the_fixes_of_2026() -> None:
+    """Redis and Sentinel have one version, which the guide names. Releases of 8.6 before 8.6.6 have known flaws."""
+    manifest = (ROOT / "deploy/kubernetes/servers/redis.yaml").read_text(encoding="utf-8")
+    redis, sentinel = re.findall(r"image: \S+:v(\S+)", manifest)
+
+    assert redis == sentinel
+    assert tuple(map(int, redis.split("."))) >= (8, 6, 6)
+    assert f"version {redis}" in (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8")

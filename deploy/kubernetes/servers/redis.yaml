@@ -5,7 +5,7 @@ metadata:
 spec:
   clusterSize: 3
   kubernetesConfig:
-    image: quay.io/opstree/redis:v8.6.2
+    image: quay.io/opstree/redis:v8.6.6
     redisSecret: {name: redis, key: password}
     resources:
       requests: {cpu: 500m, memory: 2Gi}
@@ -40,7 +40,7 @@ metadata:
 spec:
   clusterSize: 3
   kubernetesConfig:
-    image: quay.io/opstree/redis-sentinel:v8.6.2
+    image: quay.io/opstree/redis-sentinel:v8.6.6
     redisSecret: {name: redis, key: password}
     resources:
       requests: {cpu: 100m, memory: 128Mi}
