@@ -227,7 +227,8 @@ def replay(
     """Put dead letters back on the queue.
 
     Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
-    newer values. If the store rejects it again, it is a dead letter again.
+    newer values. But it can bring back a key that has since been deleted, also by a deletion by prefix. If the store
+    rejects the write again, it is a dead letter again.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b

@@ -71,8 +71,8 @@ _TYPES: Final = (
         "invalid-json",
         400,
         "Invalid JSON",
-        "The body must be valid JSON in UTF-8, at most 64 levels deep, without repeated members in an object, and with"
-        " numbers that fit into a double.",
+        "The body must be valid JSON in UTF-8, without repeated members in an object, and with numbers that fit into a"
+        " double. A value may be at most 62 levels deep.",
     ),
     ProblemType(
         "invalid-key",

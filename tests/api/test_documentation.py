@@ -104,3 +104,21 @@ def test_a_documented_program_runs(embedded: NodeProcess, program: str) -> None:
     """It succeeds without warnings, and can be run again."""
     for _ in range(2):
         run_command(embedded, [sys.executable, "-W", "error", "-c", program.replace(ADDRESS, embedded.url)])
+
+
+def test_the_steps_for_an_erasure_outlast_the_undo_of_an_earlier_deletion(tmp_path: Path) -> None:
+    """The guide's commands remove the values that an earlier deletion keeps, and leave the other values alone."""
+    section = (ROOT / "docs/use/history.md").read_text("utf-8").partition("## Erase all keys under a prefix")[2]
+    commands = re.findall(r"^kvctl (.*)$", section, re.MULTILINE)
+
+    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node, Client(node.url) as client:
+        client.put("users/4711/name", "Ada")
+        client.put("users/4712/name", "Grace")
+        deletion_id = client.delete_prefix("users/").deletion_id
+        assert deletion_id
+
+        for command in commands:
+            run_command(node, [sys.executable, "-m", "kvcore.cli", *command.split(), "--yes"])
+
+        assert client.undo(deletion_id).restored == 1
+        assert client.get("users/4711/name") is None

@@ -277,3 +277,18 @@ def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
     verify = ["openssl", "verify", "-CAfile", "ca.crt", "-verify_hostname", "kv-1", "-verify_ip", "10.0.0.11"]
     subprocess.run([*verify, "kv-1.crt"], check=True, cwd=tmp_path)
     assert {path.stat().st_mode & 0o077 for path in tmp_path.glob("*.key")} == {0}
+
+
+@pytest.mark.parametrize(
+    ("name", "warning"),
+    [
+        ("docs/use/history.md", "does not notice a later deletion by prefix"),
+        ("docs/operate/logs.md", "no audit log"),
+        ("docs/deploy/local.md", "values of `--set` in `ps`"),
+        ("docs/deploy/local.md", "another user can listen on its port"),
+        ("plugins/store_encryption/README.md", "First wait until the time that the rewrite has printed"),
+    ],
+)
+def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
+    """Without these warnings, a reader would believe that data is gone, hidden or recorded."""
+    assert warning in DOCUMENTS[name]
