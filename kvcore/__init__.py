@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.4.4"
+__version__ = "0.5.0"
 __all__ = ("__version__",)

@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.4.3"
-PREVIOUS_COMMIT: Final = "b1b0a8ccb95686923da94447e44dc96133894ca6"
+PREVIOUS_VERSION: Final = "0.4.4"
+PREVIOUS_COMMIT: Final = "ce00adcaf059a60c3de788636ca08b34e3950b83"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
