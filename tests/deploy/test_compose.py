@@ -413,3 +413,42 @@ def test_extra_packages_are_checked(tmp_path: Path, packages: str, error: str) -
 
     assert result.returncode == (1 if error else 0), result.stderr
     assert error in result.stderr
+
+
+@pytest.mark.parametrize(
+    "project_file",
+    [
+        "extra-packages/orders/pyproject.toml",
+        "extra-packages/our shop/orders/setup.py",
+        "examples/audit/pyproject.toml",
+    ],
+)
+@pytest.mark.parametrize(
+    ("name", "is_kept"),
+    [
+        ("build/lib/orders.py", False),
+        ("build/lib/orders/__init__.py", False),
+        ("build/lib.linux-x86_64-cpython-313/orders.py", False),
+        ("build/bdist.linux-x86_64/wheel/orders.py", False),
+        ("build/scripts-3.13/orders", False),
+        ("build/temp.linux-x86_64-cpython-313/orders.o", False),
+        ("build/__init__.py", True),
+        ("build/lib.py", True),
+        ("build/lib/__init__.py", True),
+        ("build/library/orders.py", True),
+        ("orders/static/build/lib/orders.js", True),
+    ],
+)
+def test_the_image_gets_no_output_of_an_earlier_build(
+    tmp_path: Path, project_file: str, name: str, is_kept: bool
+) -> None:
+    """Setuptools would pack the old code in that output. A plugin's own folder with the name build is kept."""
+    file = (tmp_path / project_file).parent / name
+    file.parent.mkdir(parents=True)
+    file.touch()
+    (tmp_path / project_file).touch()
+    command = ["sh", str(COMPOSE / "image/check_packages.sh")]
+
+    subprocess.run(command, cwd=tmp_path, env={"PATH": os.defpath}, check=True)
+
+    assert file.exists() == is_kept

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Checks EXTRA_PACKAGES while the image is built. The current folder has those parts of the clone that the build can use.
+# Checks EXTRA_PACKAGES while the image is built, and removes the output of earlier builds from the plugins. The current folder
+# has a copy of those parts of the clone that the build can use.
 set -euf
 
 fail() {
@@ -20,4 +21,17 @@ for package in ${EXTRA_PACKAGES-}; do
     # pip would download a package of this name, which may be somebody else's.
     *) [ ! -e "extra-packages/$path" ] || fail "$path is in the folder extra-packages, so name it as extra-packages/$path" ;;
     esac
+done
+
+# `pip install .` leaves a copy of the code in the folder build of a project. setuptools packs that old copy if it is no older than
+# the source, as after `cp -R`. .dockerignore cannot tell such output from a package of the plugin that is also named build.
+# `sort` waits for `find` to end, so that no folder is removed while `find` reads it.
+set +f
+find . -name pyproject.toml -o -name setup.py | sort | while IFS= read -r project_file; do
+    build=${project_file%/*}/build
+    for output in "$build"/lib "$build"/lib.* "$build"/bdist.* "$build"/scripts-* "$build"/temp.*; do
+        if [ -d "$output" ] && [ ! -e "$output/__init__.py" ]; then
+            rm -rf "$output"
+        fi
+    done
 done
