@@ -44,7 +44,17 @@ def leader_is_elected(rabbit: RabbitCluster, node: ServerProcess) -> Callable[[]
     """Return a condition: a quorum queue, whose leader is on that node now, takes messages."""
     queue = f"probe-{next(_queue_ids)}"
     asyncio.run(_declare(rabbit, node, queue))
+    save_new_queues(rabbit)
     return lambda: asyncio.run(_can_publish(rabbit, queue))
+
+
+def save_new_queues(rabbit: RabbitCluster) -> None:
+    """Make all nodes write the names of their quorum queues to disk, so that new queues survive a kill.
+
+    A node saves a new name only after a delay. If the node is killed earlier, it logs `name_not_registered` when it
+    starts again. If that happens on all nodes, the queue takes no more messages.
+    """
+    rabbit.ctl("eval", "[rpc:multicall(dets, sync, [Table]) || Table <- dets:all()].")
 
 
 async def _declare(rabbit: RabbitCluster, node: ServerProcess, queue: str) -> None:

@@ -137,7 +137,7 @@ async def test_a_write_that_a_dead_node_had_delivered_soon_reaches_another_worke
 
 async def test_killing_the_cluster_loses_no_confirmed_write(queue: RabbitQueue, cluster: RabbitCluster) -> None:
     """Without any node, calls fail. When the cluster is back, every confirmed write is there."""
-    # RabbitMQ 3.10 cannot recover a queue that was created a moment before all nodes died. So save its tables first.
+    # RabbitMQ cannot recover a queue that was created a moment before all nodes died. So save its tables first.
     await asyncio.to_thread(cluster.ctl, "eval", "[rpc:multicall(dets, sync, [Table]) || Table <- dets:all()].")
     async with Load(queue).running():
         for node in cluster.nodes:
