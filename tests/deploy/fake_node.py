@@ -51,6 +51,7 @@ class FakeNode(ThreadingTCPServer):
         response: What it sends for each request.
         disconnects: Whether it closes the connection after that.
         hangs: Whether it responds only once `released` is set.
+        port: The port of an earlier node that this one replaces. Default: a free port.
     """
 
     daemon_threads = True
@@ -58,8 +59,10 @@ class FakeNode(ThreadingTCPServer):
     allow_reuse_address = True
     request_queue_size = 128
 
-    def __init__(self, response: bytes = OK_RESPONSE, *, disconnects: bool = False, hangs: bool = False) -> None:
-        super().__init__((HOST, free_port()), Connection, bind_and_activate=False)
+    def __init__(
+        self, response: bytes = OK_RESPONSE, *, disconnects: bool = False, hangs: bool = False, port: int = 0
+    ) -> None:
+        super().__init__((HOST, port or free_port()), Connection, bind_and_activate=False)
         self.address = f"{HOST}:{self.server_address[1]}"
         self.response, self.disconnects, self.hangs = response, disconnects, hangs
         self.requests: list[RecordedRequest] = []

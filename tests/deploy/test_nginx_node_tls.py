@@ -15,6 +15,7 @@ from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import HOST, free_port
 from kvcore.client import Client, Retries
 from kvcore.errors import UnavailableError
+from tests.deploy.test_nginx_failover import send_request
 from tests.support.certificates import Authority, node_settings
 from tests.support.fixtures import required
 
@@ -42,16 +43,20 @@ def options(authority: Authority, tmp_path: Path) -> dict[str, object]:
 
 
 @contextmanager
-def connect(options: dict[str, object], *nodes: NodeProcess) -> Iterator[Client]:
-    """Run NGINX with what the command writes for these options, and yield a client without retries."""
+def running_nginx(options: dict[str, object], *nodes: NodeProcess) -> Iterator[NginxProxy]:
+    """Run NGINX with what the command writes for these options."""
     port = free_port()
     arguments = [f"--listen={HOST}:{port}", "--access-log=access.log", *(f"--node={node.address}" for node in nodes)]
     result = CliRunner().invoke(app, [*arguments, *(f"--{name}={value}" for name, value in options.items())])
     assert result.exit_code == 0, result.output
-    with (
-        required(lambda: NginxProxy(result.stdout, port=port)) as proxy,
-        Client(proxy.url, retries=Retries(tries=1)) as client,
-    ):
+    with required(lambda: NginxProxy(result.stdout, port=port)) as proxy:
+        yield proxy
+
+
+@contextmanager
+def connect(options: dict[str, object], *nodes: NodeProcess) -> Iterator[Client]:
+    """Run NGINX with these options, and yield a client without retries."""
+    with running_nginx(options, *nodes) as proxy, Client(proxy.url, retries=Retries(tries=1)) as client:
         yield client
 
 
@@ -68,6 +73,13 @@ def test_every_kind_of_request_reaches_the_node(tls_node: NodeProcess, options: 
         client.delete("large")
         assert {change.key for change in client.changes(after=cursor).changes} == {"large", "counter"}
         assert client.admin.cluster().processes
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+def test_a_route_of_a_plugin_reaches_the_node(tls_node: NodeProcess, options: dict[str, object], method: str) -> None:
+    """The node has no such route, and says so. NGINX would respond with 503 if it could not reach the node."""
+    with running_nginx(options, tls_node) as proxy:
+        assert send_request(proxy.url, method, "/report").status_code == 404
 
 
 def test_a_write_skips_a_node_that_is_not_trusted(

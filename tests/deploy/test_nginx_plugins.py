@@ -6,14 +6,18 @@ import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from importlib.metadata import distribution
+from pathlib import Path
 
 import pytest
 
 from deploy.nginx import configuration
-from deploy.servers.ports import HOST
+from deploy.servers import NginxProxy
+from deploy.servers.ports import HOST, free_port
+from deploy.servers.process import wait_until
 from kvcore.config import resolve_mapping
 from kvcore.http.app import build_routes
-from kvcore.registry import load_plugins
+from kvcore.registry import GROUP, load_plugins
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import request_head, running_proxy, send_raw
 from tests.deploy.test_nginx_failover import (
@@ -24,10 +28,16 @@ from tests.deploy.test_nginx_failover import (
     send_request,
     unused_address,
 )
+from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
 
 PLUGIN_PATHS = ("/report", "/admin/report", "/health/orders", "/keys/report", "/kvs", "/report?wait=1")
+BUNDLED_SETTINGS = {"opentofu": {"prefix": "tofu/"}, "store_encryption": {"keys": "plaintext"}}
+"""Settings that switch on every bundled plugin that has routes."""
+CLOSING_RESPONSE = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+BURST = 12
+NGINX_PAGE = Path(__file__).parents[2] / "docs/deploy/nginx.md"
 
 
 def test_a_slow_route_fails_only_its_own_request(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,6 +68,66 @@ def test_a_route_fails_over_from_nodes_that_are_down(method: str) -> None:
         assert len(node.requests) == 60
 
 
+def send_burst(proxy: NginxProxy, method: str, ports: list[int]) -> list[int]:
+    """Run nodes on these ports for one burst of requests, and return the statuses. No node responds before the end."""
+    line = f"{method} /report/a//%2F..?b=%20 HTTP/1.1".encode()
+    with ThreadPoolExecutor(BURST) as pool, ExitStack() as stack:
+        nodes = [stack.enter_context(FakeNode(CLOSING_RESPONSE, hangs=True, port=port)) for port in ports]
+        futures = [pool.submit(send_raw, proxy.port, request_head(line)) for _ in range(BURST)]
+
+        def list_received() -> list[bytes]:
+            return [request.line for node in nodes for request in node.requests]
+
+        wait_until(
+            lambda: len(list_received()) + sum(future.done() for future in futures) >= BURST,
+            timeout_s=60,
+            what="each request has arrived or was refused",
+        )
+        for node in nodes:
+            node.released.set()
+        statuses = [future.result().status for future in futures]
+
+    assert list_received() == [line] * statuses.count(200)
+    return statuses
+
+
+@pytest.mark.parametrize("method", ["GET", *WRITES])
+@pytest.mark.parametrize("count", [2, 3, 5])
+def test_rolling_restarts_refuse_no_request(method: str, count: int) -> None:
+    """NGINX still counts the restarted nodes as failed when the next node stops, and also in the second round."""
+    ports = [free_port() for _ in range(count)]
+    with running_proxy(*(f"{HOST}:{port}" for port in ports)) as proxy:
+        for stopped in ports * 2:
+            running = [port for port in ports if port != stopped]
+            assert send_burst(proxy, method, running) == [200] * BURST
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_the_last_resort_does_not_repeat_a_write(method: str) -> None:
+    """All nodes count as failed, and two are busy, so a burst goes on to the last resort. Both nodes then die."""
+    with (
+        FakeNode(b"", disconnects=True) as first,
+        FakeNode(b"", disconnects=True) as second,
+        running_proxy(first.address, second.address, unused_address()) as proxy,
+        ThreadPoolExecutor(BURST) as pool,
+    ):
+        assert_unavailable(send_request(proxy.url, "GET", "/report"), "not-applied")
+        for node in (first, second):
+            node.requests.clear()
+            node.hangs = True
+
+        futures = [pool.submit(send_request, proxy.url, method, "/report") for _ in range(BURST)]
+        try:
+            wait_until(lambda: len(first.requests + second.requests) == BURST, timeout_s=30, what="all have arrived")
+        finally:
+            first.released.set()
+            second.released.set()
+
+        for future in futures:
+            assert_unavailable(future.result(), "unknown")
+        assert len(first.requests + second.requests) == BURST
+
+
 @pytest.mark.parametrize("method", WRITES)
 def test_a_write_to_a_route_is_never_repeated(method: str) -> None:
     """The node that has died with the write may have applied it."""
@@ -68,7 +138,7 @@ def test_a_write_to_a_route_is_never_repeated(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [*READS, *WRITES])
-@pytest.mark.parametrize("count", [1, 12])
+@pytest.mark.parametrize("count", [1, 4, 6, 12])
 def test_without_any_node_a_route_has_not_run(method: str, count: int) -> None:
     """The backups are down too."""
     with running_proxy(*(unused_address() for _ in range(count))) as proxy:
@@ -110,10 +180,33 @@ def test_only_a_trusted_balancer_can_report_the_scheme(balancer: str | None, exp
     assert [request.headers.get_all("x-forwarded-for") for request in node.requests] == [[address]] * 2
 
 
-def test_nginx_knows_every_path_of_kvcore_and_opentofu() -> None:
-    """NGINX sends the scheme only with the routes of plugins, so that header shows which way a request took."""
-    plugins = load_plugins()
-    routes = build_routes(plugins, resolve_mapping(plugins, {"plugins": {"opentofu": {"prefix": "tofu/"}}}))
+@pytest.mark.parametrize("path", ["/kvcore/report", "/problems/unavailable"])
+def test_the_lines_for_a_path_replace_forged_headers(path: str) -> None:
+    """A node believes these headers if `http.trusted_proxies` names the proxy."""
+    (locations,) = re.findall(r"```nginx\n(location /kvcore/.*?)```", NGINX_PAGE.read_text(), re.DOTALL)
+    forged = {"x-forwarded-proto": "https", "x-forwarded-for": "198.51.100.7"}
+    with FakeNode() as node:
+        port = free_port()
+        site = f"server {{ listen {HOST}:{port}; {locations.replace('127.0.0.1:8000', node.address)} }}"
+        with required(lambda: NginxProxy(site, port=port)) as proxy:
+            send_request(proxy.url, "GET", path, headers=forged)
+
+    (request,) = node.requests
+    assert request.headers.get_all("x-forwarded-proto") == ["http"]
+    assert request.headers.get_all("x-forwarded-for") == [HOST]
+
+
+def test_nginx_knows_every_path_of_kvcore_and_its_bundled_plugins() -> None:
+    """NGINX sends the scheme only with the routes of other plugins, so that header shows which way a request took."""
+    points = distribution("kvcore").entry_points.select(group=GROUP)
+    plugins = load_plugins(points)
+    resolved = resolve_mapping(plugins, {"plugins": BUNDLED_SETTINGS})
+    with_routes = {point.name for point in points if hasattr(point.load(), "kvcore_routes")}
+    switched_on = {plugin for plugin, _ in plugins.collect("kvcore_routes", resolved)}
+    assert switched_on == with_routes, "add the missing plugin to BUNDLED_SETTINGS"
+
+    routes = build_routes(plugins, resolved)
+    assert plugins.broken == []
     paths = [re.sub(r"{.*?}", "x", path) for path in routes.route_handler_method_map]
     assert "/tofu/x" in paths
 
