@@ -65,7 +65,7 @@ class Application:
         if self._app is not None:
             raise RuntimeError("kvcore is already running")
 
-        self._plugins.collect("kvcore_commands")  # so that the same plugins are broken as for `kvctl serve`
+        self._plugins.collect("kvcore_commands")  # only to refuse a plugin in which this hook fails
         async with open_node(self._resolved, self._plugins) as node:
             app = build_app(node, self._plugins, is_mounted=True)
             gateway = NodeGateway(node, app, is_mounted=True)

@@ -139,7 +139,7 @@ class SettingsError(KvcoreError):
 
 
 class PluginError(KvcoreError):
-    """A required plugin is missing or broken, or two plugins use the same name."""
+    """A plugin is broken, or the settings name a plugin that is not installed."""
 
 
 class RequestError(KvcoreError):

@@ -53,8 +53,8 @@ def undo(
     """List the recent deletions by prefix, or undo one.
 
     The keys come back with their media types and expiry times. Keys that have since been written or deleted, or have
-    expired, are skipped and printed. A later deletion by prefix does not count, because it did not find these keys. If
-    the command is interrupted, undo the same id again.
+    expired, are skipped and printed. A later deletion by prefix does not keep these keys from coming back, because it
+    did not find them. If the command is interrupted, undo the same id again.
 
     The exit code is 3 if the deletion is no longer kept, and 1 if a key is damaged or the node refuses to write it.
 

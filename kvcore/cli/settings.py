@@ -86,17 +86,17 @@ def load_settings(
 
 
 def hold_records() -> AbstractContextManager[None]:
-    """Return `kvcore.node.logs.hold_records`, if the server is installed. Otherwise `load_settings` says so."""
+    """Return `kvcore.node.logs.hold_records`, and protect the log from Litestar, if the server is installed."""
     try:
         from litestar import Litestar
         from litestar.logging import LoggingConfig
 
         from kvcore.node import logs
     except ImportError:
-        return nullcontext()
+        return nullcontext()  # `load_settings` says what to install
 
     # By default, `Litestar(…)` replaces the handlers of `logging`, and with them the format and the redaction of the
-    # log. A plugin can build an application at any time, even in a request, so replace that default.
+    # log. A plugin can build an application at any time, even in a request, so replace that default for good.
     class UnchangedLogging(LoggingConfig):
         def configure(self) -> Any:
             return logging.getLogger

@@ -62,7 +62,7 @@ class Plugin(msgspec.Struct, frozen=True):
 
 
 class BrokenPlugin(msgspec.Struct, frozen=True):
-    """A plugin that could not be loaded, and why."""
+    """A plugin that keeps nodes and workers from starting, and why."""
 
     name: str
     distribution: str

@@ -53,7 +53,7 @@ SLIPS: list[object] = [
     *(0, -1, 3600, 3600.0, 19.9, math.nan, 2**31, 2**63, 10**30, 4_000_000_000_000, 4e12, Number.HOUR),
     *("", "a", "a\0", "\ud800", "stored", "text", "text/plain\r\nA: b", "text/json; charset=utf-8", "0" * 24),
     *(Text("a"), Text("text/plain"), *Name, detect_media_type(b"[]", for_write=True)),
-    *(b"", b"hello", b'"\xff"', b"NaN", b"1e999", b'{"a":1,"a":2}', b"[" * 63 + b"]" * 63, b"[" + b"1," * 40_000),
+    *(b"", b"hello", b'"\xff"', b"NaN", b"1e999", b'{"a":1,"a":2}', b"[" * 63 + b"]" * 63, b"[" + b"1," * 140_000),
     *(bytearray(b"2"), memoryview(b'{"b":3}'), msgspec.Raw(b"4")),
     *(
         ABSENT,

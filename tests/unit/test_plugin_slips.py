@@ -56,6 +56,8 @@ BUGS = {
 }
 BROKEN = {name: BUGS[name] for name in ("import", "syntax", "hook", "result", "name", "argument", "async", "route")} | {
     "no decorator": "def kvcore_lifespan(): ...  # here",
+    "sync lifespan": "@hookimpl  # here\n@contextlib.contextmanager\ndef kvcore_lifespan(): yield",
+    "check without decorator": "def kvcore_check_write(): ...  # here",
     "wrapper": "@hookimpl\ndef kvcore_wrap_store():\n    1 / 0  # here",
     "commands": "@hookimpl\ndef kvcore_commands():\n    1 / 0  # here",
 }
@@ -63,7 +65,6 @@ BROKEN = {name: BUGS[name] for name in ("import", "syntax", "hook", "result", "n
 UNPROTECTED = {
     "no authenticator": "@contextlib.asynccontextmanager  # here\nasync def open_slip(*_):\n    yield" + FACTORY,
     "no context manager": "def open_slip(*_): ...  # here" + FACTORY,
-    "check without decorator": "def kvcore_check_write(): ...  # here",
 }
 
 

@@ -50,7 +50,7 @@ def late_bug() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("value", ["kvcore_not_there", "kvcore_store_memory:nothing"])
-def test_a_broken_plugin_does_not_stop_the_others(value: str) -> None:
+def test_a_broken_plugin_does_not_keep_the_others_from_loading(value: str) -> None:
     """The error for a missing backend says which are installed, and which plugin is broken."""
     points = {"bad": value, "good": "kvcore_store_memory"}
     plugins = load_plugins([EntryPoint(name, value, GROUP) for name, value in points.items()])

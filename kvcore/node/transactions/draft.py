@@ -45,7 +45,7 @@ class TransactionDraft:
         self._own_writes = own_writes
         self._build_entry = build_entry
         self._read_keys: set[str] = set()
-        self._read_entries: dict[int, Entry] = {}  # by the `id` of the value
+        self._read_entries: dict[int, Entry] = {}  # by `id(entry.value)`; their JSON needs no second check
 
     def exists(self, key: str) -> bool:
         """Return True if a key exists. Its writes stay blind."""

@@ -7,11 +7,10 @@ no I/O and changes nothing that the node shares, except that it notes which clie
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import math
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Coroutine, Generator, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -486,9 +485,10 @@ class Evaluation:
         started_at = time.perf_counter()
         try:
             returned = compute(self._build_draft(pending, own_writes))
-            if returned is not None and inspect.iscoroutine(returned):
-                returned.close()
-                raise ComputeTypeError("TransactionRequest.compute must not be async, because nothing would await it")
+            if returned is not None and isinstance(returned, Coroutine | Generator | AsyncGenerator):
+                if isinstance(returned, Coroutine):
+                    returned.close()  # or Python would warn that it was never awaited
+                raise ComputeTypeError("TransactionRequest.compute must not be async or a generator: it would not run")
         except RequestError as error:
             return without_frames(error)
         except ClockSkewError:

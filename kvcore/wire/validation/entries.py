@@ -161,7 +161,7 @@ def check_expiry(expires_at_ms: int | None, now_ms: int) -> None:
 
 
 class ParsedJson(str):
-    """The media type `application/json`, with the `value` that has passed `check_json`."""
+    """A `str` that equals `application/json`, and remembers the `value` that has passed `check_json`."""
 
     __slots__ = ("value",)
     value: bytes

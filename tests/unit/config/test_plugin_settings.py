@@ -110,7 +110,7 @@ def test_an_error_names_the_setting(table: dict[str, object], message: str) -> N
 @pytest.mark.parametrize(
     ("table", "message"),
     [
-        ("acme", r"plugins.acme [^;]*not loaded; [^;]*'acme'[^;]*is broken"),
+        ("acme", r"plugins.acme [^;]*is broken; [^;]*'acme'[^;]*is broken"),
         ("no_hooks", r"plugins.no_hooks .*'no-hooks' has no settings"),
         ("missing", r"plugins.missing: .*install its plugin"),
     ],

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -163,13 +164,13 @@ def test_a_field_cannot_cost_its_line(monkeypatch: pytest.MonkeyPatch) -> None:
     unprintable = type("Unprintable", (), {"__str__": lambda _: 1 / 0})()
     fields = {"circle": circle, "odd": unprintable, "items": ["a"] * 200_000, "text": "a" * 200_000, "number": 10**5000}
 
-    redacted: list[object] = []
-    monkeypatch.setattr("kvcore.node.logs.redact_all", lambda value: redacted.append(value) or value)
+    redact_all = Mock(side_effect=lambda value: value)
+    monkeypatch.setattr("kvcore.node.logs.redact_all", redact_all)
     line = json.loads(format_record(record(exc_info=failure("down"), key=unprintable, small=1, **fields)))
 
     assert line["exception"].endswith("ValueError: down")
     assert [name for name in fields if not line[name].startswith("[left out: ")] == []
-    assert redacted == [{"small": 1}]
+    redact_all.assert_called_once_with({"small": 1})
 
 
 @pytest.mark.usefixtures("_root_logger")

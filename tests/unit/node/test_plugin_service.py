@@ -25,7 +25,6 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore.registry import load_plugins
-from kvcore.wire.validation.strict_json import check_json
 
 ANY: Any = lambda value: value  # noqa: E731 - hides a wrong type from mypy
 SECRET = "s3cret"  # noqa: S105 - an example
@@ -70,6 +69,7 @@ WRONG_TYPES: dict[str, Callable[[Any], Awaitable[object]]] = {
     r"limit must be int": lambda s: s.scan("", limit=None),
     r"prefix must be str": lambda s: s.delete_prefix(None, limit=1),
     r"compute must not be async": lambda s: compute(s, async_function, "a"),
+    r"compute .* or a generator": lambda s: compute(s, lambda draft: (yield), "a"),
     r"Write.value must be bytes or None, not int": lambda s: compute(
         s, lambda draft: draft.write(Write("ok", b"1"), Write("a", ANY(1))), "ok", "a"
     ),
@@ -91,7 +91,7 @@ async def test_a_wrong_type_is_named_and_nothing_is_written(service: Any, messag
     [
         (Write("a", SECRET.encode()), "set media_type"),
         (Write("a", b'{"s3cret":1,"s3cret":2}'), "no repeated member"),
-        (Write("a", b"[" + b"1," * 40_000, "text/json"), "Write.value must be valid JSON"),
+        (Write("a", b"[" + b"1," * 140_000, "text/json"), "Write.value must be valid JSON"),
         (Write("a", b"no", detect_media_type(b"[]", for_write=True)), "Write.value must be valid JSON"),
         (Write("a", b"1", SECRET), "Write.media_type must be a media type"),
         (Write("a", b"1", condition=Condition(ANY(SECRET))), "Condition.version must be"),
@@ -121,8 +121,8 @@ async def test_wrong_values_outside_of_writes_are_refused(service: Any) -> None:
 
 async def test_what_resembles_a_type_is_converted(service: Any) -> None:
     """A later change of a `bytearray` does not reach the store."""
-    key: Any = StrEnum("Key", {"A": "a"})["A"]
-    one: Any = IntEnum("Step", {"ONE": 1})["ONE"]
+    key = ANY(StrEnum)("Key", {"A": "a"})["A"]
+    one = ANY(IntEnum)("Step", {"ONE": 1})["ONE"]
     value = bytearray(b"1")
     await service.write([Write(key, ANY(value), "application/json; charset=utf-8")])
     value[:] = b"no"
@@ -145,6 +145,15 @@ async def test_json_is_not_parsed_twice(service: Any, monkeypatch: pytest.Monkey
     assert type(entry.media_type) is str
 
 
+async def test_concurrent_writes_keep_their_order_if_nothing_is_parsed(service: Any) -> None:
+    """A large value that is no JSON takes no detour through a thread."""
+    writes = [Write("a", value, "text/plain") for value in (b"x" * 500_000, b"new")]
+    await asyncio.gather(*(service.write([write]) for write in writes))
+
+    (entry,) = await service.transact([Get("a")])
+    assert entry.value == b"new"
+
+
 async def test_stored_bytes_do_not_become_json(service: Any) -> None:
     """The plugin has forgotten to pass the media type on."""
     await service.write([Write("a", b"text", "text/plain")])
@@ -157,10 +166,8 @@ async def test_a_thread_must_use_the_loop_of_the_node(service: Any, monkeypatch:
     loop = asyncio.get_running_loop()
     loop.set_default_executor(ThreadPoolExecutor(max_workers=1))
     threads = []
-    monkeypatch.setattr(
-        plugin_service, "check_json", lambda value: threads.append(threading.get_ident()) or check_json(value)
-    )
-    writes = [Write("a", b"[" + b"1," * 40_000 + b"1]")]
+    monkeypatch.setattr(plugin_service, "check_json", lambda _: threads.append(threading.get_ident()))
+    writes = [Write("a", b"[" + b"1," * 140_000 + b"1]")]
 
     def job() -> object:
         for call in (service.write(writes), service.read(["a"]), service.scan("", limit=1)):
