@@ -22,6 +22,7 @@ from kvcore.model import Entry
 from kvcore.node.runtime import open_node
 from kvcore.plugin import AuthenticatorFactory, Grant, KvcoreError, StoreWrapper, UnavailableError, hookimpl
 from kvcore.registry import GROUP, load_plugins
+from kvcore.system.secret import Secret, redact, register_secrets
 from kvcore.testing.samples import version
 from kvcore_store_memory import MemoryStore
 from tests.support.fake_plugins import FakeSettings
@@ -145,6 +146,12 @@ def test_kvctl_reports_a_broken_plugin_and_goes_on(install: Any, source: str) ->
     assert kvctl("store", "migrate", "--profile", "memory").exit_code == 0
 
 
+def test_the_check_calls_hooks_in_an_event_loop(install: Any) -> None:
+    """A node does that too, so such a plugin is correct."""
+    install("import asyncio\n@hookimpl\ndef kvcore_routes():\n    asyncio.get_running_loop()")
+    assert kvctl("config", "check", "--profile", "memory").exit_code == 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["serve --profile memory", "worker --profile production"])
 @pytest.mark.parametrize("name", ["import", "route", "commands"])
@@ -156,6 +163,13 @@ def test_a_process_exits_because_of_a_broken_plugin(install: Any, command: str, 
     )
     assert result.returncode == 1
     assert re.search(find_place(BROKEN[name]), result.stderr), result.stderr
+
+
+@pytest.mark.parametrize("url", ["https://Zq-token-4711@chat/", "https://chat/hooks/Zq-token-4711?version=2"])
+def test_the_token_in_a_secret_url_is_hidden(url: str) -> None:
+    """httpx logs the URL, and its `params` replace the query."""
+    register_secrets(Secret(url))
+    assert "Zq-token" not in redact(f"POST {httpx.URL(url, params={'wait': 1})}")
 
 
 COMMAND = """

@@ -164,6 +164,11 @@ def _returns_nothing() -> Wrapper:
 @every_hook
 def test_a_hook_that_fails_stops_the_start(hook: str) -> None:
     """The error names the plugin and the hook. This holds for exceptions, wrong results and wrappers."""
+
+    def start(plugins: PluginRegistry) -> None:
+        plugins.refuse_broken()
+        call(plugins, hook)
+
     functions: list[Any] = [bug, late_bug, lambda: sys.exit(3), lambda: 1, lambda: [1]]
     wrappers = [_fails_early, _clears_and_fails, _never_yields, _yields_twice, _returns_nothing]
     faults: list[tuple[Any, dict[str, bool]]] = [(function, {}) for function in functions]
@@ -171,7 +176,7 @@ def test_a_hook_that_fails_stops_the_start(hook: str) -> None:
     for function, options in [*faults, (_fails_early, {"hookwrapper": True})]:
         good, bad = implement(hook, lambda: RESULTS[hook]("a")), implement(hook, function, **options)
         with pytest.raises(PluginError, match=f"'bad'.*{hook}"):
-            call(load(good=good, bad=bad), hook)
+            start(load(good=good, bad=bad))
 
 
 @every_hook

@@ -65,7 +65,6 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
-    build_routes(plugins, resolved)  # a worker serves none of them, but must stop for the same plugins as a node
     _run(_serve_worker(resolved, plugins))
 
 
@@ -138,6 +137,7 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
     """Run a worker, and serve its health and metrics, until a signal stops the worker or it crashes."""
     settings = resolved.settings.worker
     tls = load_tls(resolved.settings.http)  # clients send tokens to the port of a worker too
+    build_routes(plugins, resolved)  # a worker serves none of them, but must stop for the same plugins as a node
 
     with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:

@@ -8,6 +8,7 @@ from enum import IntEnum, StrEnum
 from typing import Any
 
 import pytest
+from msgspec.structs import force_setattr
 
 from kvcore.config import resolve_mapping
 from kvcore.node import plugin_service
@@ -133,6 +134,17 @@ async def test_what_resembles_a_type_is_converted(service: Any) -> None:
     assert len(await service.read({"a": 1, "b": 2}.keys())) == 2
 
 
+async def test_a_subclass_is_initialized_only_once(service: Any) -> None:
+    """Its `__post_init__` may change a member."""
+
+    class Prefixed(Write, frozen=True):
+        def __post_init__(self) -> None:
+            force_setattr(self, "key", f"p/{self.key}")
+
+    await service.write([Prefixed("a", b"1", ttl_s=60)])
+    assert await service.transact([Get("p/a")]) != [None]
+
+
 async def test_json_is_not_parsed_twice(service: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """That holds for a value that the plugin has detected, and for a stored value that it passes on."""
     monkeypatch.setattr(plugin_service, "check_json", pytest.fail)
@@ -162,12 +174,12 @@ async def test_stored_bytes_do_not_become_json(service: Any) -> None:
 
 
 async def test_a_thread_must_use_the_loop_of_the_node(service: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Long JSON is parsed outside of that loop, even if the plugin's threads have filled the default executor."""
+    """Much JSON is parsed outside of that loop, even if the plugin's threads have filled the default executor."""
     loop = asyncio.get_running_loop()
     loop.set_default_executor(ThreadPoolExecutor(max_workers=1))
     threads = []
     monkeypatch.setattr(plugin_service, "check_json", lambda _: threads.append(threading.get_ident()))
-    writes = [Write("a", b"[" + b"1," * 140_000 + b"1]")]
+    writes = [Write(f"a{number}", b"[" + b"1," * 14_000 + b"1]") for number in range(10)]
 
     def job() -> object:
         for call in (service.write(writes), service.read(["a"]), service.scan("", limit=1)):
