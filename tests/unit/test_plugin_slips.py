@@ -167,7 +167,7 @@ def test_a_process_exits_because_of_a_broken_plugin(install: Any, command: str, 
 
 @pytest.mark.parametrize("url", ["https://Zq-token-4711@chat/", "https://chat/hooks/Zq-token-4711?version=2"])
 def test_the_token_in_a_secret_url_is_hidden(url: str) -> None:
-    """httpx logs the URL, and its `params` replace the query."""
+    """The log gets the URL from httpx, whose `params` replace the query."""
     register_secrets(Secret(url))
     assert "Zq-token" not in redact(f"POST {httpx.URL(url, params={'wait': 1})}")
 
