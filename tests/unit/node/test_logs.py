@@ -153,6 +153,7 @@ def test_shortening_a_message_reveals_no_password() -> None:
 def test_a_field_is_redacted_together_with_its_name() -> None:
     """That holds at every depth, and the other fields keep their types."""
     line = json.loads(format_record(record(db_password=1234, form=[{"user": "ada", "password": "Form-71kq"}], tries=2)))
+    assert json.loads(format_record(record(has_password=True)))["has_password"] is True
     expected = {"db_password": "******", "form": [{"user": "ada", "password": "******"}], "tries": 2}
     assert expected.items() <= line.items()
 
