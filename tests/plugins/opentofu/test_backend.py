@@ -14,7 +14,7 @@ import pytest
 from kvcore.backends.operations import Write
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
-from kvcore.node.service import KeyValueService
+from kvcore.node.plugin_service import CheckedService
 from kvcore.registry import load_plugins
 from tests.support.tokens import hash_token, new_token
 
@@ -142,15 +142,15 @@ def test_the_lock_is_checked_in_the_transaction_of_the_write(
     http: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock is forced open after the plugin has read it, and before the plugin writes the state."""
-    transact = KeyValueService.transact
+    transact = CheckedService.transact
 
-    async def unlock_first(service: KeyValueService, operations: Any, **options: Any) -> Any:
+    async def unlock_first(service: CheckedService, operations: Any, **options: Any) -> Any:
         if operations[-1].key.endswith("/state") and len(operations) > 1:
             await service.delete_prefix("tofu/shop/lock", limit=1)
         return await transact(service, operations, **options)
 
     assert send(http, "LOCK", "a") == 200
-    monkeypatch.setattr(KeyValueService, "transact", unlock_first)
+    monkeypatch.setattr(CheckedService, "transact", unlock_first)
     assert http.post("shop?ID=a", json={}).status_code == 409
     assert http.get("shop").status_code == 404
 
@@ -163,17 +163,17 @@ def test_a_slow_request_respects_the_lock_of_the_next_run(
     http: httpx.Client, monkeypatch: pytest.MonkeyPatch, is_locked: bool, method: str, body: object, status: int
 ) -> None:
     """The next run takes the lock just after the plugin has read it."""
-    transact = KeyValueService.transact
+    transact = CheckedService.transact
 
-    async def lock_afterwards(service: KeyValueService, operations: Any, **options: Any) -> Any:
-        monkeypatch.setattr(KeyValueService, "transact", transact)
+    async def lock_afterwards(service: CheckedService, operations: Any, **options: Any) -> Any:
+        monkeypatch.setattr(CheckedService, "transact", transact)
         results = await transact(service, operations, **options)
         await transact(service, [Write("tofu/shop/lock", b'{"ID": "next"}')])
         return results
 
     if is_locked:
         assert send(http, "LOCK", "a") == 200
-    monkeypatch.setattr(KeyValueService, "transact", lock_afterwards)
+    monkeypatch.setattr(CheckedService, "transact", lock_afterwards)
     assert http.request(method, "shop", json=body).status_code == status
     assert http.post("shop?ID=next", json={}).status_code == 200
 

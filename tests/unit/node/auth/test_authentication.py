@@ -147,7 +147,7 @@ def test_a_plugin_cannot_redefine_a_mode_or_setting(name: str) -> None:
     registry = plugins(BadgePlugin(name))
     describe(registry)
     with pytest.raises(PluginError, match=f"'{name}' is reserved"):
-        registry.choose("auth", name)
+        registry.refuse_broken()
 
 
 @pytest.mark.parametrize(
