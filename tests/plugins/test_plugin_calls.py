@@ -116,6 +116,19 @@ CALLS = st.one_of(
 )
 
 
+def draw_calls(examples: int) -> list[tuple[str, dict[str, Any]]]:
+    """Return generated calls. No node may run meanwhile, because Hypothesis fails if another thread uses `random`."""
+    calls = []
+
+    @settings(max_examples=examples, phases=[Phase.generate], database=None)
+    @given(CALLS)
+    def collect(drawn: tuple[str, dict[str, Any]]) -> None:
+        calls.append(drawn)
+
+    collect()
+    return calls
+
+
 class PluginNode:
     """A node with a plugin that makes any call."""
 
@@ -174,12 +187,11 @@ def sqlite(tmp_path: Path) -> dict[str, Any]:
 @pytest.fixture
 def production(database: Database, redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster) -> dict[str, Any]:
     """Provide the settings of a node with all three servers, and a worker."""
-    login = {"hosts": database.hosts, "username": database.user, "password": database.password}
     prefix = f"calls-{uuid4().hex}"
     redis = f"redis://:{redis_servers.password}@{redis_servers.master.address}"
     rabbitmq = f"amqp://{rabbitmq_cluster.username}:{rabbitmq_cluster.password}@{rabbitmq_cluster.hosts[0]}/"
     return {
-        "store": {"backend": database.kind, database.kind: login | {"database": database.create_database()}},
+        "store": {"backend": database.backend, database.backend: {"url": database.url(database.create_database())}},
         "cache": {"backend": "redis", "redis": {"url": redis, "namespace": prefix}},
         "queue": {"backend": "rabbitmq", "rabbitmq": {"url": rabbitmq, "prefix": prefix}},
         "worker": {"in_node": True},
@@ -197,17 +209,14 @@ def test_a_call_is_refused_or_harmless(
     examples: int,
 ) -> None:
     """A node in memory gets the same calls, so a plugin's tests fail where production would."""
+    calls = draw_calls(examples)
     config = request.getfixturevalue(profile)
 
     with open_node(_kvcore_server, {"profile": "memory"}) as in_memory:
         with open_node(_kvcore_server, config) as node:
+            for method, arguments in calls:
+                assert node.run(method, arguments) == in_memory.run(method, arguments)
 
-            @settings(max_examples=examples, phases=[Phase.generate], database=None)
-            @given(CALLS)
-            def compare(drawn: tuple[str, dict[str, Any]]) -> None:
-                assert node.run(*drawn) == in_memory.run(*drawn)
-
-            compare()
             wait_until(lambda: node.export() == in_memory.export(), timeout_s=20, what="the stores have the same keys")
 
         with open_node(_kvcore_server, config) as restarted:
