@@ -66,7 +66,8 @@ SLIPS: list[object] = [
     *(WRONG.Requester("3"), WRONG.Requester(2**40), WRONG.KeyRange(1), KeyRange("\0"), KeyRange(end="\ud800")),
     *(("a", None), WRONG.Position(1, None), WRONG.Position("a", "x"), Get("a"), WRONG.Write("a", "1"), [Write("a")]),
 ]
-KEYS = st.sampled_from(["a", "b", "kept/a"])
+KEYS = st.sampled_from(["a", "b", "kept/a"]) | st.uuids().map(str)
+"""Later calls overwrite the fixed keys. Under the other keys, any damage stays until the export."""
 VALUES = st.one_of(*[st.sampled_from(SLIPS)] * 6, st.text(max_size=5), st.binary(max_size=5), st.floats())
 
 
@@ -93,7 +94,8 @@ def compute(write: Any, get: Get) -> TransactionRequest:
     return TransactionRequest(gets, requester=Requester(), compute=lambda draft: draft.write(write))
 
 
-WRITES = spoil(st.builds(Write, KEYS, st.sampled_from([b"1", b'{"a":1}', None]), ttl_s=st.sampled_from([None, 3600])))
+CONTENTS = st.sampled_from([b"1", b'{"a":1}', b"no JSON", None])
+WRITES = spoil(st.builds(Write, KEYS, CONTENTS, ttl_s=st.sampled_from([None, 3600])))
 PATCHES = st.builds(Patch, KEYS, increment=st.just(1)) | st.builds(Patch, KEYS, merge=st.just(b'{"c":1}'))
 OTHERS = (
     st.builds(Get, KEYS) | st.builds(Check, KEYS, st.just(Condition())) | st.builds(Check, KEYS, value=st.just(b"1"))
