@@ -101,6 +101,7 @@ def test_the_guide_works_from_top_to_bottom(shell: Shell, certificate: Path) -> 
     """All commands succeed in one shell without a warning, and the controllers create every pod."""
     page = (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8")
     script = "".join(map(textwrap.dedent, re.findall(r"```console\n(.*?) *```", page, re.DOTALL)))
+    script = script.replace(" &&\n", "\n")  # `bash -e` ignores the failure of a command before `&&`
     files = f"cp {certificate} tls.crt; cp {certificate.with_name('key.pem')} tls.key"
     shell(f"{files}; echo secret | tee redis rabbitmq database database-ca.crt licence")
     shell(STAND_INS + script.replace("/path/to/", "./"))

@@ -209,7 +209,7 @@ def test_commands_exist(program: str, app: typer.Typer) -> None:
     """Each command line names existing commands and options."""
     root = get_command(app)
     invalid = []
-    for name, line in find_mentions(rf"(?:^ *|[`/$] ?){program} ((?:\\\n|[^`\n#|>)\[$])+)"):
+    for name, line in find_mentions(rf"(?:^ *|[`/$(&] ?){program} ((?:\\\n|(?!&&)[^`\n#|>)\[$])+)"):
         command: Any = root
         words = shlex.split(line.replace("\\\n", "").removesuffix(' "').rstrip(" .,;:)&"))
         if words[:1] == ["--url"]:  # it belongs to the command that follows
@@ -270,13 +270,27 @@ def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
-    """The commands of tls.md make an authority and certificates that it has signed, with private keys."""
+    """The commands of tls.md make an authority and certificates that it has signed, and never replace their keys."""
     require_tool("openssl")
     script = "\n".join(find_code_blocks("sh", prefix="docs/deploy/tls.md"))
     subprocess.run(["sh", "-e"], input=script, text=True, check=True, cwd=tmp_path)
     verify = ["openssl", "verify", "-CAfile", "ca.crt", "-verify_hostname", "kv-1", "-verify_ip", "10.0.0.11"]
     subprocess.run([*verify, "kv-1.crt"], check=True, cwd=tmp_path)
     assert {path.stat().st_mode & 0o077 for path in tmp_path.glob("*.key")} == {0}
+
+    files = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    assert subprocess.run(["sh"], input=script, text=True, check=False, cwd=tmp_path).returncode == 1
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == files
+
+
+def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
+    """The check by itself and the check of an update get the user and the files that a node gets."""
+    unit = dict(re.findall(r"(?m)^(\w+)=(.*)$", (ROOT / "deploy/systemd/common.conf").read_text(encoding="utf-8")))
+    alone, in_update = re.findall(r"(?m)^systemd-run (?:.*\\\n)*[^&\n]*\w", DOCUMENTS["docs/deploy/bare-machines.md"])
+    assert alone == in_update
+    assert f"--uid={unit['User']} --gid={unit['Group']} " in alone
+    assert f"-p EnvironmentFile={unit['EnvironmentFile']} " in alone
+    assert alone.endswith(f"config check --config {unit['Environment'].removeprefix('KVCORE_CONFIG=')}")
 
 
 @pytest.mark.parametrize(
