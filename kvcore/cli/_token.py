@@ -117,11 +117,12 @@ def _create_in_file(path: Path | None, configured: tuple[Token, ...], entry: dic
     if path is None:
         check_unique((*configured, token))
     else:
-        with _edit_token_file(path) as (document, tokens):
-            check_unique((*configured, *tokens, token))
-            toml_entry = tomlkit.item(entry)
-            toml_entry.trivia.indent = "\n"
-            document.setdefault("tokens", tomlkit.aot()).append(toml_entry)
+        with _edit_token_file(path, configured) as (document, tokens):
+            if not tokens:  # this also replaces the `tokens = []` that the last revocation leaves
+                document["tokens"] = tomlkit.aot()
+            document["tokens"].append(entry)
+            if isinstance(document["tokens"], tomlkit.items.AoT):  # otherwise it is an inline array
+                document["tokens"][-1].trivia.indent = "\n"
 
     entry_toml = tomlkit.dumps({"auth": {"tokens": [entry]}} if path is None else {"tokens": [entry]})
     result = {"name": name, "token": secret, "file": None if path is None else str(path), "entry": entry_toml}
@@ -227,14 +228,18 @@ def revoke(
     if path is None:
         raise SettingsError("there is no token file. Choose a file with --file, or a node with --url")
 
-    with _edit_token_file(path) as (document, tokens):
-        names = [token.name for token in tokens]
-        if name not in names:
+    with _edit_token_file(path, configured) as (document, tokens):
+        indexes = [index for index, token in enumerate(tokens) if token.name == name]
+        if not indexes:
             raise SettingsError(f"{path} has no token {name!r}. If the token is in the store, name a node with --url")
-        _remove_token(document, names.index(name))
+        for index in reversed(indexes):
+            _remove_token(document, index)
 
-    show({"name": name, "file": str(path), "remaining": len(names) - 1}, f"revoked {name}", as_json=as_json)
+    remaining = len(tokens) - len(indexes)
+    show({"name": name, "file": str(path), "remaining": remaining}, f"revoked {name}", as_json=as_json)
     print_message(f"removed {name} from {path} only. If the store has a token with this name, revoke it with --url")
+    if not remaining and not configured:
+        print_message("the file has no tokens now. A node does not start without any token, so create one first")
 
 
 def _revoke_in_store(connection: Connection, name: str, *, as_json: bool) -> None:
@@ -369,16 +374,17 @@ def _read_tokens(path: Path) -> tuple[Token, ...]:
 
 
 @contextmanager
-def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
+def _edit_token_file(path: Path, configured: tuple[Token, ...]) -> Iterator[tuple[Any, tuple[Token, ...]]]:
     """Yield the token file as a tomlkit document, which keeps comments, and the tokens in it. Then save the document.
 
-    Other processes that want to change the file wait.
+    The file stays as it is if a node would refuse the new content. Other processes that want to change the file wait.
     """
     import fcntl
 
     import tomlkit
 
     from kvcore.cli.files import is_stream, replace_file, translate_write_errors
+    from kvcore.node.auth.tokens import check_unique, parse_tokens
 
     if is_stream(path):
         raise SettingsError(f"cannot change {path}: the token file must be a regular file")
@@ -393,7 +399,10 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
         tokens = _read_tokens(path) if path.exists() else ()
         document = tomlkit.parse(decode_text(path.read_bytes()) if path.exists() else "")
         yield document, tokens
-        replace_file(path, tomlkit.dumps(document).lstrip().encode())
+
+        content = tomlkit.dumps(document).lstrip().encode()
+        check_unique((*configured, *parse_tokens(content, f"{path} was not changed, because the new content")))
+        replace_file(path, content)
     finally:
         os.close(folder)
 

@@ -34,14 +34,15 @@ class SourcedValue(msgspec.Struct, frozen=True):
 
 def read_layers(
     file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str]
-) -> list[dict[SettingPath, SourcedValue]]:
-    """Return the values of the profile, the file, the environment and the flags. For `file` see `resolve`.
+) -> tuple[list[dict[SettingPath, SourcedValue]], Path | None]:
+    """Return the values of the profile, the file, the environment and the flags, and the file that was read.
 
     Raises:
         SettingsError: the file cannot be read or trusted, it is not TOML, or the profile does not exist.
     """
     variables = get_kvcore_variables(environment)
-    return _add_profile([_file_values(file, variables), _variable_values(variables), _flag_values(flags)])
+    file_values, file = _read_file(file, variables)
+    return _add_profile([file_values, _variable_values(variables), _flag_values(flags)]), file
 
 
 def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, SourcedValue]]:
@@ -79,8 +80,8 @@ def _profile_values(profile: SourcedValue | None) -> dict[SettingPath, SourcedVa
     return _toml_values(text, f"profile {name}")
 
 
-def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
-    """Return the settings in the configuration file. Only the default file may be missing."""
+def _read_file(file: Path | None, variables: Mapping[str, str]) -> tuple[dict[SettingPath, SourcedValue], Path | None]:
+    """Return the settings in the configuration file, and its absolute path. Only the default file may be missing."""
     if file is None and CONFIG_VARIABLE in variables:
         file = Path(variables[CONFIG_VARIABLE].strip())
     is_named = file is not None
@@ -89,12 +90,12 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Settin
     try:
         if not is_named:
             _check_owner(file)
-        return _toml_values(decode_text(file.read_bytes()), str(file))
+        return _toml_values(decode_text(file.read_bytes()), str(file)), file.absolute()
     except UnicodeDecodeError:
         raise SettingsError(f"the configuration file {file} is not UTF-8 text: save it as UTF-8") from None
     except OSError as error:
         if isinstance(error, FileNotFoundError) and not is_named:
-            return {}
+            return {}, None
         raise SettingsError(f"the configuration file {file} cannot be read: {error}") from None
 
 

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
         authentication: The settings of the plugin that authenticates, if any.
         tracing: The settings of the plugin that exports spans, if any.
         plugins: The tables in `[plugins]`, by name. A plugin that is off has none.
+        file: The configuration file that was read, or None.
     """
 
     settings: Settings
@@ -38,6 +40,7 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
     authentication: msgspec.Struct | None = None
     tracing: msgspec.Struct | None = None
     plugins: dict[str, msgspec.Struct] = {}
+    file: Path | None = None
 
     def flatten(self) -> dict[str, Any]:
         """Return all settings by path, including those of the chosen plugins. Secrets are hidden."""

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
 
 from kvcore.cli._config import format_toml
 from kvcore.cli._connection import Connection
@@ -52,6 +54,19 @@ def test_each_setting_is_shown_with_its_source(monkeypatch: pytest.MonkeyPatch) 
     Path("other.toml").write_text("[cache]\nttl_s = 61\n", encoding="utf-8")
     monkeypatch.setenv("KVCORE_CONFIG", "other.toml")
     assert show_config()["cache.ttl_s"] == {"value": 61, "source": "other.toml"}
+
+
+def test_check_says_which_file_it_has_read(folder: Path) -> None:
+    """Otherwise "valid" could mean the defaults instead of the node's settings."""
+    assert "configuration file: none" in kvctl("config", "check").stdout
+    assert json.loads(kvctl("config", "check", "--json").stdout)["file"] is None
+
+    for name in ("kvcore.toml", "variable.toml", "option.toml"):
+        Path(name).touch()
+    assert str(folder / "kvcore.toml") in kvctl("config", "check").stdout
+    assert str(folder / "variable.toml") in kvctl("config", "check", KVCORE_CONFIG="variable.toml").stdout
+    result = kvctl("config", "check", "--config", "option.toml", "--json", KVCORE_CONFIG="variable.toml")
+    assert json.loads(result.stdout)["file"] == str(folder / "option.toml")
 
 
 def test_check_names_what_cannot_work(folder: Path) -> None:
@@ -215,6 +230,74 @@ def test_comments_in_the_file_are_kept() -> None:
         assert names() == remaining
         lines = FILE.read_text(encoding="utf-8").splitlines()
         assert [line for line in lines if line.startswith("#")] == ["# after one", "# after two", "# after three"]
+
+
+def format_entry(name: str, separator: str) -> str:
+    """Return the members of a token, as an operator might write them."""
+    return separator.join([f'name = "{name}"', f'sha256 = "{hash_token(name).hex()}"', "scopes = ['read']"])
+
+
+TABLE_A, TABLE_B = (f"[[tokens]]\n{format_entry(name, chr(10))}" for name in "ab")
+INLINE_A, INLINE_B = (f"{{ {format_entry(name, ', ')} }}" for name in "ab")
+FORMS = [
+    "",
+    "# no line end",
+    "tokens = []",
+    "# before\n'tokens' = [ # inside\n] # behind\n# after\n",
+    TABLE_A,
+    f"# first\n{TABLE_A} # behind\n\n# second\n{TABLE_B}\n# last",
+    f'  [[ "tokens" ]]\n{format_entry("a", chr(10))}\n',
+    f"tokens = [{INLINE_A}]",
+    f"tokens = [{INLINE_A}, {INLINE_B},] # behind",
+    f"tokens = [\n  # first\n  {INLINE_A}, # behind\n  # second\n  {INLINE_B} # no comma\n]\n",
+]
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=40)
+@given(
+    form=st.sampled_from(FORMS),
+    line_end=st.sampled_from(["\n", "\r\n"]),
+    encoding=st.sampled_from(["utf-8", "utf-8-sig"]),
+    steps=st.text("abc", max_size=6),
+)
+@example(form="tokens = []", line_end="\n", encoding="utf-8", steps="aa")
+@example(form=f"tokens = [{INLINE_A}]", line_end="\n", encoding="utf-8", steps="b")
+def test_a_node_accepts_the_file_after_any_commands(form: str, line_end: str, encoding: str, steps: str) -> None:
+    """Each step revokes or creates a token. Then all tokens are revoked, and one is created."""
+    FILE.write_bytes(form.replace("\n", line_end).encode(encoding))
+    digests = {token.name: token.digest for token in tokens()}
+
+    def toggle(name: str) -> None:
+        if name in digests:
+            result = kvctl("token", "revoke", name, "--file", FILE)
+            del digests[name]
+        else:
+            result = kvctl("token", "create", name, "--scope=read", "--prefix=é\n", "--expires=1d", "--file", FILE)
+            digests[name] = hash_token(result.stdout.strip())
+
+        assert result.exit_code == 0, result.output
+        assert [(token.name, token.digest) for token in tokens()] == list(digests.items())
+        assert ("no tokens now" in result.stderr) == (not digests)
+
+    for name in steps:
+        toggle(name)
+    for name in [*digests, "a"]:
+        toggle(name)
+
+
+def test_content_that_a_node_would_refuse_is_not_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither is a token printed. The revocation of a name that appears twice repairs the file."""
+    FILE.write_text(f"{TABLE_A}\n{TABLE_A}\n{TABLE_B}\n", encoding="utf-8")
+    assert kvctl("token", "revoke", "b", "--file", FILE).exit_code == 1
+    assert kvctl("token", "revoke", "a", "--file", FILE).exit_code == 0
+    assert names() == ["b"]
+
+    monkeypatch.setattr("tomlkit.dumps", lambda document: "tokens = [name]")
+    result = kvctl("token", "create", "c", "--scope", "read", "--file", FILE)
+
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "was not changed" in result.stderr
+    assert names() == ["b"]
 
 
 def test_tokens_that_are_created_at_once_are_all_kept() -> None:
