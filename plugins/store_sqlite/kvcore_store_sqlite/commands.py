@@ -59,7 +59,7 @@ def backup(
 
     \b
     kvctl sqlite backup /backup/kvcore.db
-    kvctl sqlite backup /backup/kvcore.db --config /etc/kvcore.toml
+    kvctl sqlite backup /backup/kvcore.db --path /var/lib/kvcore/data/kvcore.db
     """
     _backup(target, path, config, as_json)
 

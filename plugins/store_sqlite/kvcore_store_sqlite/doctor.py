@@ -15,7 +15,7 @@ async def diagnose(settings: SqliteSettings) -> Diagnosis:
 
 
 async def _check_database(settings: SqliteSettings) -> Finding:
-    subject = f"database {settings.path}"
+    subject = f"database {Path(settings.path).absolute()}"  # noqa: ASYNC240 - as below
     if not Path(settings.path).exists():  # noqa: ASYNC240 - nothing else runs in this loop
         return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
 

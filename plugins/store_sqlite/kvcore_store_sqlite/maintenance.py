@@ -168,7 +168,7 @@ def _damage_error(summary: str, damage: list[str]) -> KvcoreError:
 def _resolve_path(path: Path | None, config: Path | None) -> Path:
     path = path or _get_configured_path(config)
     if not path.is_file():
-        raise SettingsError(f"the database {path.absolute()} does not exist; choose another with --path or --config")
+        raise SettingsError(f"the database {path.absolute()} does not exist; name the node's database with --path")
     return path.resolve()
 
 
@@ -176,11 +176,20 @@ def _get_configured_path(config: Path | None) -> Path:
     """Return the database in the settings.
 
     Raises:
-        SettingsError: the settings choose another store.
+        SettingsError: the settings choose another store, or nothing shows that the command runs in the node's folder.
     """
     resolved, _ = load_settings(None, config, None)
     settings = resolved.backends["store"]
     if not isinstance(settings, SqliteSettings):
         backend = resolved.settings.store.backend
         raise SettingsError(f"store.backend = {backend!r} is not sqlite; choose a database file with --path")
-    return Path(settings.path)
+
+    # A relative path begins in the current folder, also with --config. If that folder has neither the configuration
+    # file nor any file of the database, a restore would create a second database, which the node never opens.
+    path = Path(settings.path)
+    is_elsewhere = not path.is_absolute() and resolved.file and resolved.file.parent.resolve() != Path.cwd()
+    has_files = any(os.path.lexists(f"{path}{suffix}") for suffix in ("", "-wal", "-reserve"))
+    if is_elsewhere and not has_files:
+        reason = "store.sqlite.path is relative to the current folder, so name the node's database with --path"
+        raise SettingsError(f"the database {path.absolute()} does not exist; {reason}")
+    return path

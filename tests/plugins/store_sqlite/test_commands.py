@@ -56,6 +56,46 @@ async def test_uses_the_database_of_the_settings(path: Path, monkeypatch: pytest
     assert len(list(path.parent.glob("kv.db.replaced-*"))) == 1
 
 
+@pytest.mark.parametrize(
+    ("config", "existing", "options", "is_restored"),
+    [
+        ("../kvcore.toml", "", [], False),
+        ("../kvcore.toml", "data/other.csv", [], False),
+        ("../kvcore.toml", "data/kvcore.db", [], True),
+        ("../kvcore.toml", "data/kvcore.db-reserve", [], True),
+        ("../kvcore.toml", "", ["--path", "data/kvcore.db"], True),
+        ("kvcore.toml", "", [], True),
+        ("", "", [], True),
+    ],
+)
+async def test_a_restore_creates_no_database_in_the_wrong_folder(
+    path: Path, monkeypatch: pytest.MonkeyPatch, config: str, existing: str, options: list[str], is_restored: bool
+) -> None:
+    """The path in the settings is relative. In the node's own folder, a restore also works after the loss of data/."""
+    await fill(path)
+    folder = path.with_name("current")
+    folder.mkdir()
+    monkeypatch.chdir(folder)
+    for name in filter(None, [config, existing]):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).touch()
+
+    result = run("restore", path, *options, *(["--config", config] if config else []))
+
+    assert result.exit_code == (0 if is_restored else 1), result.output
+    assert (folder / "data/kvcore.db").exists() == is_restored
+    assert ("--path" in result.stderr) != is_restored
+
+
+def test_the_guide_for_systemd_works_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its path is absolute. The doctor shows what a relative path means in the current folder."""
+    guide = (Path(__file__).parents[3] / "docs/deploy/bare-machines.md").read_text(encoding="utf-8")
+    assert '[store.sqlite]\npath = "/var/lib/kvcore/data/kvcore.db"' in guide
+
+    monkeypatch.chdir(tmp_path)
+    assert f"database {tmp_path}/data/kvcore.db:" in kvctl("doctor").stdout
+
+
 async def test_reports_damage(path: Path) -> None:
     """`check` fails on a damaged database, and a failed `backup` leaves no file."""
     await fill(path, 100)
