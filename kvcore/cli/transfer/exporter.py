@@ -3,7 +3,8 @@
 import gzip
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -66,15 +67,16 @@ def export_file(
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
-        SettingsError: the file cannot be written, the saved progress does not match it, or an export of no keys would
-            replace it.
+        SettingsError: the file cannot be written, another export is writing it, the saved progress does not match it,
+            or an export of no keys would replace it.
     """
     if not can_replace(path):
         if resume:
             raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
         if _has_content(path) and next(client.keys(prefix), None) is None:
             raise _no_keys_error(path)
-        with translate_write_errors(path), open_output(path) as output:
+        lock = _lock(path, path) if path.is_file() else nullcontext()
+        with translate_write_errors(path), lock, open_output(path) as output:
             return export(client, prefix, lambda data: output.write(_compress(data, path.suffix)), on_progress)
 
     target = path.resolve()
@@ -88,7 +90,7 @@ def export_file(
         if progress.cursor is not None:
             replace_file(progress_path, msgspec.json.encode(progress))
 
-    with translate_write_errors(part_path):
+    with translate_write_errors(part_path), _lock(path, Path(f"{target}.part.lock")):
         if not resume:
             progress_path.unlink(missing_ok=True)
             part_path.unlink(missing_ok=True)
@@ -108,6 +110,32 @@ def export_file(
             raise _no_keys_error(path)
         move_into_place(part_path, target)
     return summary
+
+
+@contextmanager
+def _lock(path: Path, lock_path: Path) -> Iterator[None]:
+    """Keep other exports away from `path`, by a lock on `lock_path` that ends with this process at the latest."""
+    # NFS locks only a file that is open for writing. But a killed export of another user leaves a read-only file.
+    is_read_only = lock_path.exists() and not os.access(lock_path, os.W_OK)
+    with lock_path.open("rb" if is_read_only else "ab") as file:
+        with suppress(ImportError, OSError):  # Windows and some file systems have no flock
+            import fcntl
+
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                # Since the open, an export can have removed this file, and a third export can have locked a new one.
+                is_locked = lock_path == path or os.path.samestat(lock_path.stat(), os.fstat(file.fileno()))
+            except (BlockingIOError, FileNotFoundError):
+                is_locked = False
+            if not is_locked:
+                raise SettingsError(f"another export is writing {path}. Wait until it ends, or choose another file")
+
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # Windows cannot remove an open file
+                if lock_path != path:
+                    lock_path.unlink()
 
 
 def _has_content(path: Path) -> bool:

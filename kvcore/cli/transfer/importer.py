@@ -311,6 +311,8 @@ class Importer:
         # The file of failed entries from an earlier import wraps each entry together with its reason.
         if record.text.startswith('{"failed_line"'):
             record = _unwrap_failed_entry(record)
+        if self._options.prefix:  # it replaces the prefix of the earlier import, so repeating --prefix adds it once
+            record = msgspec.structs.replace(record, prefix=self._options.prefix)
         if record.problem:
             return record, RequestError(record.problem)
 
@@ -323,7 +325,7 @@ class Importer:
             return record, RequestError("the entry has no version, which --keep-versions needs")
         if item.expires_at and item.expires_at.timestamp() <= self._now_s():
             return record, "expired"
-        return record, msgspec.structs.replace(item, key=self._options.prefix + item.key)
+        return record, msgspec.structs.replace(item, key=record.prefix + item.key)
 
     def _keep_failed(self, lines: bytes) -> None:
         with translate_write_errors(self._failed_path), ExitStack() as stack:
@@ -378,16 +380,17 @@ def _read_until_valid(batches: Iterator[Batch[Record]]) -> list[Batch[Record]]:
     raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
 
 
-class FailedEntry(msgspec.Struct, frozen=True):
+class FailedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     """An entry that could not be imported, as a line of the file that keeps them."""
 
     failed_line: int
     reason: str
     line: str
+    prefix: str = ""
 
 
 def _encode_failed_entry(record: Record, reason: str) -> bytes:
-    failed = msgspec.structs.asdict(FailedEntry(record.number, reason, record.text))
+    failed = msgspec.to_builtins(FailedEntry(record.number, reason, record.text, record.prefix))
     # Surrogate escapes, which stand for invalid bytes, become escapes of JSON.
     return json.dumps(failed, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
@@ -398,4 +401,4 @@ def _unwrap_failed_entry(record: Record) -> Record:
         failed = convert(json.loads(record.text), FailedEntry)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         return Record(record.number, record.text, str(error))
-    return Record(failed.failed_line, failed.line)
+    return Record(failed.failed_line, failed.line, prefix=failed.prefix)

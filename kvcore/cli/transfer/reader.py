@@ -58,12 +58,13 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """An entry as it is in the file. `number` counts lines, or the elements of an array, from 1.
 
     `problem` says why the entry could not be read completely. Bytes that are not UTF-8 are in `text` as surrogate
-    escapes (PEP 383).
+    escapes (PEP 383). An import puts `prefix` before the key.
     """
 
     number: int
     text: str
     problem: str = ""
+    prefix: str = ""
 
 
 class Source:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import httpx
@@ -78,6 +81,66 @@ def test_an_export_of_no_keys_leaves_the_old_file(
 
     export_to(path, node, "other")
     assert path.read_bytes() != b"old"
+
+
+@pytest.mark.parametrize(
+    ("can_replace", "resume"), [(True, False), (True, True), (False, False)], ids=["new", "resumed", "written in place"]
+)
+def test_a_second_export_to_a_file_is_refused(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_replace: bool, resume: bool
+) -> None:
+    """It is tried after each page of the first export, and under another name of the file."""
+    monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: can_replace)
+    path, link = tmp_path / "out.jsonl", tmp_path / "link.jsonl"
+    path.write_bytes(b"old")
+    link.symlink_to(path)
+
+    def try_second(summary: object) -> None:
+        with pytest.raises(SettingsError, match="another export is writing"):
+            export_to(link, node, resume=resume)
+
+    with make_client(node) as client:
+        export_file(client, "k/", path, try_second)
+
+    assert path.read_bytes() == export_bytes(node, "k/")
+    assert set(tmp_path.iterdir()) == {path, link}
+
+
+def test_a_lock_on_a_removed_file_does_not_count(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Between the open and the lock, one export ends and another begins."""
+    lock_path = tmp_path / "out.jsonl.part.lock"
+
+    def replace_lock_file(*_: object) -> None:
+        lock_path.unlink()
+        lock_path.touch()
+
+    monkeypatch.setattr(fcntl, "flock", replace_lock_file)
+    with pytest.raises(SettingsError, match="another export is writing"):
+        export_to(tmp_path / "out.jsonl", node)
+    assert list(tmp_path.iterdir()) == [lock_path]
+
+
+@pytest.mark.parametrize("situation", ["a killed export", "no locks", "no fcntl"])
+def test_an_export_needs_no_help_with_its_lock(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, situation: str
+) -> None:
+    """A leftover lock file blocks nothing, even if it is read-only, and neither does a system without locks."""
+
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    if situation == "a killed export":
+        (tmp_path / "out.jsonl.part.lock").touch(0o444)
+    elif situation == "no locks":
+        monkeypatch.setattr(fcntl, "flock", refuse)
+    else:
+        monkeypatch.setitem(sys.modules, "fcntl", None)
+
+    export_to(tmp_path / "out.jsonl", node)
+
+    assert [path.name for path in tmp_path.iterdir()] == ["out.jsonl"]
 
 
 def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -> None:

@@ -161,6 +161,32 @@ def test_failed_lines_can_be_imported(node: MemoryNode, run: ImportRunner) -> No
     assert failed.endswith(run.failed.read_bytes())
 
 
+@pytest.mark.parametrize(
+    ("prefixes", "key"),
+    [
+        (["old/", ""], "old/a"),
+        (["old/", "old/"], "old/a"),
+        (["old/", "", ""], "old/a"),
+        (["old/", "new/", ""], "new/a"),
+        (["", "old/"], "old/a"),
+    ],
+)
+def test_a_failed_line_keeps_its_prefix(node: MemoryNode, run: ImportRunner, prefixes: list[str], key: str) -> None:
+    """Each import reads the failed lines of the previous import, and the line fails in all imports but the last."""
+    node.invalid_keys = {"a", "old/a", "new/a"}
+    data = line("a")
+    for prefix in prefixes[:-1]:
+        run(data, prefix=prefix)
+        data = run.failed.read_bytes()
+        run.failed.unlink()
+    assert ("prefix" in json.loads(data)) == bool(prefixes[0])  # without one, the line is as in earlier releases
+
+    node.invalid_keys = set()
+    run(data, prefix=prefixes[-1])
+
+    assert list(node.entries) == [key]
+
+
 def test_a_file_without_valid_entries_is_refused(node: MemoryNode, run: ImportRunner) -> None:
     """It has probably another format; nothing is sent, and no file is left."""
     for data in (b'{"a":"test","b":{"n": 1}}', b'[{"id":1,"name":"x"}]', b"[1,2]", b"SQLite format 3\0", b"a,b\n1,2\n"):
