@@ -452,3 +452,67 @@ def test_the_image_gets_no_output_of_an_earlier_build(
     subprocess.run(command, cwd=tmp_path, env={"PATH": os.defpath}, check=True)
 
     assert file.exists() == is_kept
+
+
+@pytest.mark.parametrize(
+    ("build_system", "is_kept"),
+    [
+        ('build-backend = "hatchling.build"', True),
+        ("  build-backend='mesonpy'  # before: setuptools", True),
+        ('requires = ["hatchling", "setuptools"]\n"build-backend" = "hatchling.build"', True),
+        ('requires = ["setuptools-scm"]\nbuild-backend = "own"\nbackend-path = ["."]', True),
+        ('requires = ["setuptools>=70"]\nbuild-backend = "own"\nbackend-path = ["."]', False),
+        ('build-backend = "setuptools.build_meta"', False),
+        ('# build-backend = "hatchling.build"', False),
+    ],
+)
+def test_only_setuptools_loses_its_folder_build(tmp_path: Path, build_system: str, is_kept: bool) -> None:
+    """Another backend may pack a library from build/lib on purpose, even if the project also has a setup.py."""
+    library = tmp_path / "build/lib/libfast.so"
+    library.parent.mkdir(parents=True)
+    library.touch()
+    (tmp_path / "setup.py").touch()
+    (tmp_path / "pyproject.toml").write_text(f"[build-system]\n{build_system}\n")
+    command = ["sh", str(COMPOSE / "image/check_packages.sh")]
+
+    subprocess.run(command, cwd=tmp_path, env={"PATH": os.defpath}, check=True)
+
+    assert library.exists() == is_kept
+
+
+BACKUP_SCRIPT = """
+set -euf
+. "$1/production/stack.sh"
+. "$1/production/backup.sh"
+database=$2 folder=$PWD/backup volumes=old
+statuses() { echo '(healthy)'; }
+in_postgres() { :; }
+in_cockroach() { :; }
+docker() { :; }
+in_setup() {
+    for word; do shift; set -- "$@" "$(printf %s "$word" | sed "s|/secrets|$volumes|")"; done
+    "$@"
+}
+back_up
+volumes=new
+restore_missing_secrets
+"""
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("database", ["postgres", "cockroach"])
+def test_a_backup_leaves_out_only_the_files_of_the_stack(tmp_path: Path, database: str) -> None:
+    """A plugin's files may have the same names. A new stack gets them before its settings are checked."""
+    own = ["redis_password", "rabbitmq_password", "database_password", "tokens.toml"]
+    of_plugins = {f"{folder}/{name}" for folder in ("orders", "orders/kvcore") for name in (*own, "ca.crt")}
+    files = [f"kvcore/{name}" for name in (*own, "ca.crt", *of_plugins)]
+    for name in ("admin/api_token", "prometheus/prometheus_token", *files):
+        (tmp_path / "old" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "old" / name).touch()
+    (tmp_path / "new").mkdir()
+
+    subprocess.run(["sh", "-c", BACKUP_SCRIPT, "sh", COMPOSE, database], cwd=tmp_path, check=True)
+
+    folder = tmp_path / "new/kvcore"
+    restored = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+    assert restored == of_plugins | ({"ca.crt"} if database == "postgres" else set())

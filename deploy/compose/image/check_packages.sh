@@ -23,14 +23,27 @@ for package in ${EXTRA_PACKAGES-}; do
     esac
 done
 
-# `pip install .` leaves a copy of the code in the folder build of a project. setuptools packs that old copy if it is no older than
-# the source, as after `cp -R`. .dockerignore cannot tell such output from a package of the plugin that is also named build.
+# Without a `build-backend`, pip uses setuptools. A backend inside of the project (`backend-path`) may wrap setuptools.
+uses_setuptools() {
+    [ -f "$1/pyproject.toml" ] || return 0
+    backend=$(sed -n "s/^[^#]*build-backend[\"']\{0,1\}[[:space:]]*=[[:space:]]*[\"']\([^\"']*\).*/\1/p" "$1/pyproject.toml")
+    case $backend in
+    '' | *setuptools* | pbr.*) ;;
+    *) grep -q '^[^#]*backend-path' "$1/pyproject.toml" && grep -q "^[^#]*[\"']setuptools[^-_]" "$1/pyproject.toml" ;;
+    esac
+}
+
+# With setuptools, `pip install .` leaves a copy of the code in the folder build of a project. setuptools packs that old copy if
+# it is no older than the source, as after `cp -R`. .dockerignore cannot tell such output from a package of the plugin that is
+# also named build, or from a library that another backend packs on purpose.
 # `sort` waits for `find` to end, so that no folder is removed while `find` reads it.
 set +f
 find . -name pyproject.toml -o -name setup.py | sort | while IFS= read -r project_file; do
+    uses_setuptools "${project_file%/*}" || continue
     build=${project_file%/*}/build
     for output in "$build"/lib "$build"/lib.* "$build"/bdist.* "$build"/scripts-* "$build"/temp.*; do
         if [ -d "$output" ] && [ ! -e "$output/__init__.py" ]; then
+            echo "leaving out $output, the output of an earlier build"
             rm -rf "$output"
         fi
     done

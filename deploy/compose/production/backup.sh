@@ -42,8 +42,12 @@ back_up() {
     esac || fail "could not save the database, see above"
     # Leave out the passwords of the servers, because each stack has its own. Save the rest of the folder kvcore, because it may
     # contain the user's encryption keys and other secrets of plugins.
-    in_setup tar --create --directory=/secrets --exclude=redis_password --exclude=rabbitmq_password --exclude=database_password \
-        --exclude=ca.crt admin/api_token prometheus kvcore >"$partial/tokens.tar" </dev/null || fail "could not save the tokens, see above"
+    own_files='redis_password rabbitmq_password database_password'
+    [ "$database" != cockroach ] || own_files="$own_files ca.crt"
+    # Without --anchored, tar would also leave out files with these names in a plugin's folder.
+    # shellcheck disable=SC2086 # a list of words
+    in_setup tar --create --directory=/secrets --anchored $(printf -- '--exclude=kvcore/%s ' $own_files) \
+        admin/api_token prometheus kvcore >"$partial/tokens.tar" </dev/null || fail "could not save the tokens, see above"
     mv -- "$partial" "$folder"
     say "the backup is in $folder. It contains a token with all rights, so keep it private"
 }
@@ -68,8 +72,8 @@ check_backup() {
 
 # The settings may name a secret of a plugin, and cannot be checked without that file. A new stack has it only in the backup.
 restore_missing_secrets() {
-    in_setup tar --extract --skip-old-files --directory=/secrets --no-same-owner --exclude=tokens.toml kvcore <"$folder/tokens.tar" ||
-        fail "could not read the secrets in the backup, see above. No container was changed"
+    in_setup tar --extract --skip-old-files --directory=/secrets --no-same-owner --anchored --exclude=kvcore/tokens.toml \
+        kvcore <"$folder/tokens.tar" || fail "could not read the secrets in the backup, see above. No container was changed"
 }
 
 # The backup is loaded next to the database. So the service keeps running meanwhile, and a broken backup changes nothing.
