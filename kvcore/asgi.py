@@ -20,6 +20,7 @@ from kvcore.http.server.gateway import NodeGateway
 from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.runtime import open_node, run_plugins
 from kvcore.registry import PluginRegistry, load_plugins
+from kvcore.system.reloading import claim_files
 from kvcore.system.secret import redact
 
 __all__ = ("Application", "create_app")
@@ -49,6 +50,7 @@ class Application:
         self._plugins = plugins
         self._app: ASGIApp | None = None
         self._requests: set[asyncio.Future[None]] = set()
+        claim_files(resolved)  # the secrets in the settings
 
     @asynccontextmanager
     async def lifespan(self, _parent: object = None, /) -> AsyncIterator[None]:
@@ -70,6 +72,7 @@ class Application:
             app = build_app(node, self._plugins, is_mounted=True)
             gateway = NodeGateway(node, app, is_mounted=True)
             async with run_plugins(node, self._plugins, gateway):
+                claim_files(self._resolved)  # the files that the node and its plugins have just opened
                 await node.health()
                 self._app = app
                 node.become_ready()

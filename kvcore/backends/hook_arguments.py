@@ -30,7 +30,7 @@ class PluginContext(Protocol):
         caller: `plugin:<name>`. Pass it as the `caller` of your writes.
         metrics: A registry of prometheus-client. `/metrics` shows what you register in it.
         problem: Set it to say what is wrong, and `/health` is degraded. Set it to "" when all is well again.
-        info: Functions that return a number or None, by name. `/health` calls them, and shows their results.
+        info: Functions that return a number or None, by name. `/health` shows their results, or that one has failed.
         store: The open store without its wrappers, if this plugin provides the store. Other plugins get None.
         gateway: For serving clients on a port of your own. In a worker, it is None.
     """

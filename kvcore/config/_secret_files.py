@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -22,19 +23,26 @@ class FileSecret(Secret):
         SettingsError: the file cannot be read.
     """
 
-    __slots__ = ("_files",)
+    __slots__ = ("_checks", "_files")
 
     def __init__(self, setting: str, file: str, source: str) -> None:
         # The secret at the start, which later contents are checked against. It is None during the first `load`.
         first: str | None = None
+        checks: list[Callable[[str], object]] = []
 
         def load() -> str:
             text = _read_text(setting, file, source)
             register_secrets(Secret(text))
             if first is not None and text != first:
                 _check_replacement(setting, first, text)
+            try:
+                for check in checks:
+                    check(text)
+            except ValueError as error:
+                raise SettingsError(f"{setting}: {error}") from None
             return text
 
+        self._checks = checks
         self._files = ReloadedFiles([file], load)
         first = self._files.content()
         super().__init__(first)
@@ -42,6 +50,9 @@ class FileSecret(Secret):
     def reveal(self) -> str:
         """Return what the file has now, or its last usable content."""
         return self._files.content()
+
+    def check_changes(self, check: Callable[[str], object]) -> None:
+        self._checks.append(check)
 
 
 def _read_text(setting: str, file: str, source: str) -> str:

@@ -52,6 +52,7 @@ class ReloadedFiles(Generic[T]):
         self._signatures = list(map(_read_signature, self.paths))
         self._content = load()
         self._problem = ""
+        self.owner: object = None
         _in_use.add(self)
 
     def content(self) -> T:
@@ -114,9 +115,15 @@ def reload_all() -> dict[str, bool]:
     return dict(sorted(results.items()))
 
 
-def count_broken_files() -> int:
-    """Return how many of the secrets and certificates of this process have files that cannot be used."""
-    return sum(files.is_broken() for files in list(_in_use))
+def claim_files(owner: object) -> None:
+    """Give all files without an owner to `owner`. An application can have several nodes, and outlive each of them."""
+    for files in list(_in_use):
+        files.owner = files.owner or owner
+
+
+def count_broken_files(owner: object = None) -> int:
+    """Return how many secrets and certificates have files that cannot be used. Those of other owners do not count."""
+    return sum(files.is_broken() for files in list(_in_use) if owner is None or (files.owner or owner) is owner)
 
 
 def _read(path: str) -> bytes:

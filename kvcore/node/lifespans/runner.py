@@ -29,6 +29,7 @@ from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.places import describe_error
 from kvcore.system.secret import redact
+from kvcore.wire.decoding import convert
 
 logger = logging.getLogger(__name__)
 
@@ -126,15 +127,24 @@ class Lifespan(Collector):
 
     def collect(self) -> list[Metric]:
         """Return the metrics of the plugin. If one of them crashes, return none, so that `/metrics` still works."""
-        try:
-            collected = list(self.context.metrics.collect())
-        except Exception as error:  # noqa: BLE001 - a plugin can raise anything
-            if "metrics" not in self._failures:
-                self._report("metrics", "its metrics", error)
-            return []
+        return self._read_part("metrics", lambda: list(self.context.metrics.collect())) or []
 
-        self._failures.pop("metrics", None)
-        return collected
+    def read_info(self) -> dict[str, float | None]:
+        """Return the results of `context.info`. If one of them is no number, return none, so that `/health` works."""
+        results = ((name, function()) for name, function in self.context.info.items())
+        return self._read_part("info", lambda: convert(dict(results), dict[str, int | float | None])) or {}
+
+    def _read_part(self, part: str, read: Callable[[], Any]) -> Any:
+        """Return the result of `read`, or None if it fails. A failure is reported once, and ends with a success."""
+        try:
+            result = read()
+        except Exception as error:  # noqa: BLE001 - a plugin can raise anything
+            if part not in self._failures:
+                self._report(part, f"its {part}", error)
+            return None
+
+        self._failures.pop(part, None)
+        return result
 
     def start(self, managers: Sequence[AbstractAsyncContextManager[object]]) -> None:
         """Begin to enter the context managers of the plugin. A plugin usually has just one."""

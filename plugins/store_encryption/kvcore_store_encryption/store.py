@@ -41,6 +41,7 @@ class EncryptedStore(StoreWrapper):
     def __init__(self, inner: Store, settings: EncryptionSettings) -> None:
         super().__init__(inner)
         self._secret = settings.keys
+        self._secret.check_changes(parse_keys)
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
         self._log_keys()
@@ -97,12 +98,8 @@ class EncryptedStore(StoreWrapper):
         text = self._secret.reveal()
         if text != self._text:
             self._text = text
-            try:
-                self._keys = parse_keys(text)
-            except ValueError as error:
-                logger.error("%s_file: %s; the old keys stay in use", _SETTING, error)  # noqa: TRY400 - not a bug
-            else:
-                self._log_keys()
+            self._keys = parse_keys(text)
+            self._log_keys()
         return self._keys
 
     def _log_keys(self) -> None:

@@ -22,7 +22,6 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 from opentelemetry.sdk.trace.sampling import DEFAULT_ON
 from requests import PreparedRequest, Session
 
-from kvcore.plugin import SettingsError
 from kvcore_tracing_otel.settings import OtelSettings, parse_headers
 from kvcore_tracing_otel.tracer import OtelTracer
 
@@ -85,15 +84,13 @@ def _build_session(settings: OtelSettings) -> Session | None:
     if not (is_local or settings.headers):
         return None
 
-    headers = parse_headers(settings)
+    if settings.headers:
+        settings.headers.check_changes(parse_headers)
+        parse_headers(settings.headers.reveal())  # invalid headers stop the start
 
     def add_headers(request: PreparedRequest) -> PreparedRequest:
-        nonlocal headers
-        try:
-            headers = parse_headers(settings)  # the secret may come from a file that has changed
-        except SettingsError as error:
-            logger.warning("%s; the old headers stay valid", error)
-        request.headers.update(headers)
+        if settings.headers:
+            request.headers.update(parse_headers(settings.headers.reveal()))
         return request
 
     session = Session()

@@ -63,16 +63,14 @@ def _check_endpoint(endpoint: str) -> None:
         raise SettingsError(f"tracing.otel.endpoint: {endpoint!r} is not a URL such as http://127.0.0.1:4318/v1/traces")
 
 
-def parse_headers(settings: OtelSettings) -> dict[str, str]:
-    """Return the headers.
+def parse_headers(text: str) -> dict[str, str]:
+    """Return the headers in the text of the setting `headers`.
 
     Raises:
         SettingsError: a header is malformed. The message omits its content.
     """
-    pairs = settings.headers.reveal().split(",") if settings.headers else []
-
     headers: dict[str, str] = {}
-    for number, pair in enumerate(pairs, 1):
+    for number, pair in enumerate(text.split(","), 1):
         name, equals, value = pair.partition("=")
         name, value = unquote(name).strip(), unquote(value).strip()
         if not equals or not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
