@@ -1,11 +1,12 @@
 """A slip in a plugin is reported with its file and line, and switches off no protection."""
 
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from importlib.metadata import EntryPoint
+from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -170,6 +171,63 @@ def test_the_token_in_a_secret_url_is_hidden(url: str) -> None:
     """The log gets the URL from httpx, whose `params` replace the query."""
     register_secrets(Secret(url))
     assert "Zq-token" not in redact(f"POST {httpx.URL(url, params={'wait': 1})}")
+
+
+@pytest.mark.parametrize("path", ["notifications", "api/v2/sendMessage", "hooks/incoming-orders"])
+def test_the_plain_path_of_a_secret_url_is_no_secret(path: str) -> None:
+    """The token is in the query."""
+    url = f"https://hooks.example.com/{path}?token=Zx9Qw8Er7"
+    register_secrets(Secret(url))
+    assert redact(f"failed_{path}: GET /{path}") == f"failed_{path}: GET /{path}"
+    assert "Zx9" not in redact(f"POST {url}")
+
+
+def test_the_leftover_of_an_interrupted_pip_is_no_second_plugin(install: Any, tmp_path: Path) -> None:
+    """If only the leftover remains, the plugin is still loaded, so that its rules do not vanish in silence."""
+    install("@hookimpl\ndef kvcore_routes(): return []")
+    leftover = shutil.copytree(tmp_path / "slip-1.dist-info", tmp_path / "~lip-0.dist-info")
+    (leftover / "METADATA").write_text("Metadata-Version: 2.1\nName: slip\nVersion: 0\n")
+
+    def list_versions() -> list[str]:
+        plugins = load_plugins(entry_points(group=GROUP))
+        assert plugins.broken == []
+        return [plugin.distribution for plugin in plugins.listing() if plugin.name == "slip"]
+
+    assert list_versions() == ["slip 1"]
+    shutil.rmtree(tmp_path / "slip-1.dist-info")
+    assert list_versions() == ["slip 0"]
+
+
+@pytest.mark.parametrize(
+    "slip", [lambda: [][0], lambda: "s3cret", lambda: True, 1], ids=["raises", "text", "bool", "1"]
+)
+async def test_a_slip_in_the_info_is_reported_once(slip: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The health has the problem instead of the plugin's info, until the function works again."""
+    infos = []
+
+    class Plugin:
+        @hookimpl
+        def kvcore_lifespan(self, context: Any) -> None:
+            infos.append(context.info)
+
+    plugins = load_plugins(extra=[("slip", Plugin())])
+    app = Application(resolve_mapping(plugins, {"profile": "memory"}), plugins)
+    async with (
+        app.lifespan(),
+        httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client,
+    ):
+        infos[0]["jobs"] = slip
+        for _ in range(2):
+            health = (await client.get("/health")).json()
+            assert health["status"] == "degraded"
+            assert health["problems"][0].startswith("the plugin 'slip': its info failed with")
+        assert "s3cret" not in str(health)
+        assert caplog.text.count("its info failed") == 1
+
+        infos[0].update(jobs=lambda: 3, age=lambda: None)
+        response = await client.get("/health")
+        assert response.json()["status"] == "healthy"
+        assert '"info":{"jobs":3,"age":null}' in response.text
 
 
 COMMAND = """

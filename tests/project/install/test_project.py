@@ -40,6 +40,11 @@ def test_the_import_rules_name_every_plugin() -> None:
         assert [module for module in modules if module.startswith("kvcore_")] == PLUGINS
 
 
+def test_the_extra_otel_names_requests() -> None:
+    """The plugin imports that library, and not every version of the exporter brings it."""
+    assert "requests" in {Requirement(line).name for line in PROJECT["project"]["optional-dependencies"]["otel"]}
+
+
 @pytest.mark.parametrize("name", ["aio-pika", "aiormq", "litestar", "psycopg", "redis", "uvicorn"])
 def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
     """Patch releases are allowed, and the next minor version is not. The extra for imports needs no cap."""

@@ -14,7 +14,9 @@ from kvcore.config import resolve_mapping
 from kvcore.node import plugin_service
 from kvcore.node.runtime import open_node
 from kvcore.plugin import (
+    ZERO,
     Condition,
+    ConditionFailedError,
     Get,
     KeyRange,
     Patch,
@@ -106,6 +108,17 @@ async def test_a_wrong_value_fails_only_its_write(service: Any, write: Write, me
     assert [type(result) for result in results] == [RequestError, WriteResult, RequestError, WriteResult]
     assert message in str(results[0])
     assert SECRET not in str(results[0])
+
+
+async def test_a_condition_for_an_absent_key_may_have_a_version(service: Any) -> None:
+    """A plugin that follows changes builds such a condition from a deletion."""
+    (deletion,) = await service.write([Write("a")], ack="stored")
+
+    for version in (deletion.version, ZERO):
+        create = Write("a", b"1", condition=Condition(version, exists=False))
+        assert type((await service.write([create]))[0]) is WriteResult
+        assert type((await service.write([create]))[0]) is ConditionFailedError
+        await service.write([Write("a")], ack="stored")
 
 
 async def test_wrong_values_outside_of_writes_are_refused(service: Any) -> None:
