@@ -56,6 +56,12 @@ class Key:
             self.private = rsa.generate_private_key(65_537, bits)
 
     @property
+    def signing_key(self) -> jwt.PyJWK:
+        """The private key for `jwt.encode`, which warns about a raw key from PyJWT 2.16 on."""
+        algorithm: Any = get_default_algorithms()[self.algorithm]
+        return jwt.PyJWK(algorithm.to_jwk(self.private, as_dict=True), self.algorithm)
+
+    @property
     def jwk(self) -> dict[str, Any]:
         """The public key as a member of a JWK Set."""
         algorithm: Any = get_default_algorithms()[self.algorithm]
@@ -66,7 +72,7 @@ class Key:
         """Return a token; claims and header fields that are None are left out."""
         payload = {name: value for name, value in {**CLAIMS, **(claims or {})}.items() if value is not None}
         headers = {name: value for name, value in {"kid": self.kid, **header}.items() if value is not None}
-        return jwt.encode(payload, self.private, self.algorithm, headers=headers)
+        return jwt.encode(payload, self.signing_key, self.algorithm, headers=headers)
 
 
 MakeKey = Callable[..., Key]
@@ -367,7 +373,7 @@ async def test_claims_determine_the_grant(
 
 async def test_null_claims_allow_nothing(provider: Provider, key: Key) -> None:
     """A claim that is null counts as missing."""
-    token = jwt.encode({**CLAIMS, "scope": None, "keys": None}, key.private, key.algorithm)
+    token = jwt.encode({**CLAIMS, "scope": None, "keys": None}, key.signing_key, key.algorithm)
     assert await provider.open(prefix_claim="keys").authenticate(token) == Grant("alice", frozenset(), ())
 
 
