@@ -28,6 +28,9 @@ scrape_configs:
   - job_name: kvcore-worker
     static_configs:
       - targets: ["127.0.0.1:8001"]
+    # If auth.open_metrics is false, workers need the token too:
+    # authorization:
+    #   credentials_file: /etc/prometheus/kvcore-token
 
   # For the alert about missing replicas. List every RabbitMQ node, and enable its plugin rabbitmq_prometheus.
   # A node that is not listed counts as a missing replica. Remove this job if you run no RabbitMQ cluster.

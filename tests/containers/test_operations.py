@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import socket
 import ssl
 import stat
@@ -20,7 +21,7 @@ import redis
 
 from deploy.servers.ports import free_port, is_free
 from deploy.servers.process import wait_until
-from tests.containers.stack import Stack
+from tests.containers.stack import REPOSITORY, Stack
 from tests.support.certificates import Authority, replace_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -237,6 +238,26 @@ def test_backup_and_restore(stack: Stack) -> None:
     stack.start("restore", "my backup")
     assert read() == ("old", 404)
     assert stack.output == output
+
+
+def test_the_guide_replaces_the_token_of_the_administrator(stack: Stack) -> None:
+    """That also works if the file has no other token. A second run of the same commands changes nothing."""
+    guide = (REPOSITORY / "docs/deploy/compose.md").read_text(encoding="utf-8")
+    list_tokens, replace = re.findall(r"```console\n(docker compose [^`]*tokens\.toml[^`]*)```", guide)
+    administrator, prometheus = (
+        re.findall(rf"{name}-\w+", stack.check(list_tokens))[0] for name in ("start", "prometheus")
+    )
+    stack.check(replace.partition(" &&")[0].replace("NAME", prometheus))
+    stack.check("docker compose run --rm setup rm ../prometheus/prometheus_token")
+
+    with stack.client() as old_client:
+        stack.output = stack.check(replace.replace("NAME", administrator))
+        assert old_client.get("/whoami").status_code == 401
+
+    assert stack.run(replace.replace("NAME", administrator)).returncode == 1
+    with stack.client() as new_client:
+        assert new_client.get("/whoami").status_code == 200
+        assert new_client.get("/health").json()["status"] == "healthy"
 
 
 def test_the_port_for_redis_clients_opens_and_closes(stack: Stack) -> None:

@@ -284,13 +284,13 @@ def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
 
 
 def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
-    """The check by itself and the check of an update get the user and the files that a node gets."""
+    """The check by itself and the check of an update get the user and the configuration file of a node."""
     unit = dict(re.findall(r"(?m)^(\w+)=(.*)$", (ROOT / "deploy/systemd/common.conf").read_text(encoding="utf-8")))
-    alone, in_update = re.findall(r"(?m)^systemd-run (?:.*\\\n)*[^&\n]*\w", DOCUMENTS["docs/deploy/bare-machines.md"])
-    assert alone == in_update
-    assert f"--uid={unit['User']} --gid={unit['Group']} " in alone
-    assert f"-p EnvironmentFile={unit['EnvironmentFile']} " in alone
-    assert alone.endswith(f"config check --config {unit['Environment'].removeprefix('KVCORE_CONFIG=')}")
+    config = unit["Environment"].removeprefix("KVCORE_CONFIG=")
+
+    commands = re.findall(r"(?m)^[^`\n]*config check[^&\n]*\w", DOCUMENTS["docs/deploy/bare-machines.md"])
+
+    assert commands == [f"runuser -u {unit['User']} -- /opt/kvcore/bin/kvctl config check --config {config}"] * 2
 
 
 @pytest.mark.parametrize(
@@ -306,3 +306,20 @@ def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
 def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
     """Without these warnings, a reader would believe that data is gone, hidden or recorded."""
     assert warning in DOCUMENTS[name]
+
+
+@pytest.mark.parametrize(
+    ("name", "fact"),
+    [
+        ("docs/deploy/nginx.md", "Repeat the site's other `proxy_set_header` lines"),
+        ("docs/deploy/compose.md", "rm api_token"),
+        ("docs/extend/plugins.md", "StructlogPlugin"),
+        ("docs/operate/operations.md", "versions are ahead of its clock"),
+        ("docs/use/adapters.md", "`incr_version` gives the key the default timeout"),
+        ("deploy/monitoring/README.md", "both the nodes and the workers"),
+        ("CHANGELOG.md", "add `--ttl` with the remaining time"),
+    ],
+)
+def test_a_guide_names_a_step_that_is_easy_to_miss(name: str, fact: str) -> None:
+    """Kvcore cannot notice that a reader has missed one of these."""
+    assert fact in (ROOT / name).read_text(encoding="utf-8")

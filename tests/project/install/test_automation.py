@@ -93,6 +93,12 @@ def test_no_page_installs_kvcore_by_name() -> None:
     assert [name for name, text in read_pages().items() if command.search(text)] == []
 
 
+def test_the_steps_for_pipx_keep_the_extra() -> None:
+    """`pipx reinstall` uses the extras of the last command, even if that was `pipx runpip`."""
+    first, second = re.findall(r"(?m)^pipx .*?(\[.*\]|$)", read_pages()["docs/start/install.md"])
+    assert first == second == "[embedded]"
+
+
 def test_a_command_that_installs_a_plugin_names_the_clone() -> None:
     """A plugin requires kvcore, so without the clone in the same command, pip and uv may ask a registry for kvcore."""
     command = re.compile(r"\b(?:pipx? install|pipx runpip \S+ install|uv tool install|uv add) ([^`#\n]+)")
