@@ -221,7 +221,7 @@ async def test_a_slip_in_the_info_is_reported_once(slip: Any, caplog: pytest.Log
             health = (await client.get("/health")).json()
             assert health["status"] == "degraded"
             assert health["problems"][0].startswith("the plugin 'slip': its info failed with")
-        assert "s3cret" not in str(health)
+            assert "s3cret" not in str(health)
         assert caplog.text.count("its info failed") == 1
 
         infos[0].update(jobs=lambda: 3, age=lambda: None)
