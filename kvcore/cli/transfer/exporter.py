@@ -4,7 +4,7 @@ import gzip
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -115,27 +115,26 @@ def export_file(
 @contextmanager
 def _lock(path: Path, lock_path: Path) -> Iterator[None]:
     """Keep other exports away from `path`, by a lock on `lock_path` that ends with this process at the latest."""
-    # NFS locks only a file that is open for writing. But a killed export of another user leaves a read-only file.
-    is_read_only = lock_path.exists() and not os.access(lock_path, os.W_OK)
-    with lock_path.open("rb" if is_read_only else "ab") as file:
-        with suppress(ImportError, OSError):  # Windows and some file systems have no flock
-            import fcntl
-
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                # Since the open, an export can have removed this file, and a third export can have locked a new one.
-                is_locked = lock_path == path or os.path.samestat(lock_path.stat(), os.fstat(file.fileno()))
-            except (BlockingIOError, FileNotFoundError):
-                is_locked = False
-            if not is_locked:
-                raise SettingsError(f"another export is writing {path}. Wait until it ends, or choose another file")
+    with ExitStack() as stack:
+        # A killed export leaves its lock file, which the next export must be able to read, even as another user.
+        stack.callback(os.umask, os.umask(0o022))
+        is_read_only = lock_path.exists() and not os.access(lock_path, os.W_OK)
 
         try:
-            yield
-        finally:
-            with suppress(OSError):  # Windows cannot remove an open file
-                if lock_path != path:
-                    lock_path.unlink()
+            import fcntl
+
+            file = stack.enter_context(lock_path.open("rb" if is_read_only else "ab"))  # NFS needs "ab" for a lock
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # Since the open, an export can have removed this file, and a third export can have locked a new one.
+            is_busy = lock_path != path and not os.path.samestat(lock_path.stat(), os.fstat(file.fileno()))
+        except (ImportError, OSError) as error:  # Windows and some file systems have no flock, so go on without it
+            is_busy = isinstance(error, BlockingIOError | FileNotFoundError)
+
+        if is_busy:
+            raise SettingsError(f"another export is writing {path}. Wait until it ends, or choose another file")
+        if lock_path != path and not is_read_only:  # in a folder such as /tmp, only its owner may remove a file
+            stack.callback(lock_path.unlink, missing_ok=True)
+        yield
 
 
 def _has_content(path: Path) -> bool:

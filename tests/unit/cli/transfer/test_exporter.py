@@ -106,6 +106,23 @@ def test_a_second_export_to_a_file_is_refused(
     assert set(tmp_path.iterdir()) == {path, link}
 
 
+def test_only_the_lock_file_is_readable_for_other_users(node: MemoryNode, tmp_path: Path) -> None:
+    """They must be able to take over the lock of a killed export, whatever its umask was."""
+    modes = {}
+
+    def record_modes(summary: object) -> None:
+        modes.update({path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()})
+
+    umask = os.umask(0o077)
+    try:
+        with make_client(node) as client:
+            export_file(client, "k/", tmp_path / "out", record_modes)
+    finally:
+        assert os.umask(umask) == 0o077
+
+    assert modes == {"out.part": 0o600, "out.part.progress": 0o600, "out.part.lock": 0o644}
+
+
 def test_a_lock_on_a_removed_file_does_not_count(
     node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,13 +143,13 @@ def test_a_lock_on_a_removed_file_does_not_count(
 def test_an_export_needs_no_help_with_its_lock(
     node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, situation: str
 ) -> None:
-    """A leftover lock file blocks nothing, even if it is read-only, and neither does a system without locks."""
+    """A leftover lock file blocks nothing, and neither does a system without locks."""
 
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
     if situation == "a killed export":
-        (tmp_path / "out.jsonl.part.lock").touch(0o444)
+        (tmp_path / "out.jsonl.part.lock").touch()
     elif situation == "no locks":
         monkeypatch.setattr(fcntl, "flock", refuse)
     else:
@@ -141,6 +158,19 @@ def test_an_export_needs_no_help_with_its_lock(
     export_to(tmp_path / "out.jsonl", node)
 
     assert [path.name for path in tmp_path.iterdir()] == ["out.jsonl"]
+
+
+def test_the_lock_file_of_another_user_blocks_nothing_and_stays(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a folder such as /tmp, an attempt to remove it would fail the finished export."""
+    lock_path = tmp_path / "out.jsonl.part.lock"
+    lock_path.touch(0o444)
+    monkeypatch.setattr(os, "access", lambda path, mode: path != lock_path)
+
+    export_to(tmp_path / "out.jsonl", node)
+
+    assert set(tmp_path.iterdir()) == {tmp_path / "out.jsonl", lock_path}
 
 
 def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -> None:
