@@ -32,7 +32,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     A process that has not reached its store yet has not tried its cache and its queue, and leaves them out.
 
-    `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do
+    `healthy`: everything works. `degraded`: a component, a plugin or a file has a problem, but the process can do
     its work. `unhealthy`: it cannot; a node still serves reads from its cache. `problems` has one line for each cause,
     and during an outage, `impact` says what still works. `detail` has the errors of the process itself, including
     consequences. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
