@@ -120,6 +120,32 @@ groups:
           summary: "{{ $labels.instance }} cannot read its changed file of tokens or keys, and still uses the old content"
           runbook_url: docs/operate/alerts.md#kvcoreauthfilebroken
 
+      - alert: KvcoreCertificateExpiring
+        expr: kvcore_expiring{kind="certificate"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires soon or has expired"
+          runbook_url: docs/operate/alerts.md#kvcorecertificateexpiring
+
+      - alert: KvcoreTokenExpiring
+        # Nodes share their tokens, so there is one alert for all. A token in a file that lives for an hour raises none.
+        expr: max(kvcore_expiring{kind="token"}) > 0
+        for: 65m
+        labels: {severity: warning}
+        annotations:
+          summary: A token expires within 7 days
+          runbook_url: docs/operate/alerts.md#kvcoretokenexpiring
+
+      - alert: KvcoreExpiredTokenInUse
+        # The range covers a job that runs every five minutes. `for` is longer, so that one request raises no alert.
+        expr: sum(rate(kvcore_expired_token_refusals_total[6m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A program keeps sending an expired token, most recently within the last six minutes
+          runbook_url: docs/operate/alerts.md#kvcoreexpiredtokeninuse
+
   - name: kvcore-requests
     rules:
       # Each operation of a batch counts as a request. Status 501 is not a failure: it means that a backend lacks a capability.

@@ -233,6 +233,61 @@ tests:
               runbook_url: docs/operate/alerts.md#kvcoreauthfilebroken
       - {eval_time: 72m, alertname: KvcoreAuthFileBroken, exp_alerts: []}
 
+  # Fires for the process with the certificate, and ends with the renewal.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_expiring{job="kvcore-worker", instance="worker-1:8001", kind="certificate"}'
+        values: '0x9 1x89 0x10'
+      - series: 'kvcore_expiring{job="kvcore-node", instance="node-1:8000", kind="certificate"}'
+        values: '0x110'
+    alert_rule_test:
+      - {eval_time: 24m, alertname: KvcoreCertificateExpiring, exp_alerts: []}
+      - eval_time: 25m
+        alertname: KvcoreCertificateExpiring
+        exp_alerts:
+          - exp_labels: {instance: "worker-1:8001", job: kvcore-worker, kind: certificate, severity: warning}
+            exp_annotations:
+              summary: A certificate of worker-1:8001 expires soon or has expired
+              runbook_url: docs/operate/alerts.md#kvcorecertificateexpiring
+      - {eval_time: 90m, alertname: KvcoreTokenExpiring, exp_alerts: []}
+      - {eval_time: 100m, alertname: KvcoreCertificateExpiring, exp_alerts: []}
+
+  # A token of one hour raises no alert. Otherwise there is one alert for all nodes, which ends with the revocation.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_expiring{job="kvcore-node", instance="node-1:8000", kind="token"}'
+        values: '1x60 0x8 1x79 0x10'
+      - series: 'kvcore_expiring{job="kvcore-node", instance="node-2:8000", kind="token"}'
+        values: '1x60 0x8 1x79 0x10'
+    alert_rule_test:
+      - {eval_time: 60m, alertname: KvcoreTokenExpiring, exp_alerts: []}
+      - eval_time: 135m
+        alertname: KvcoreTokenExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A token expires within 7 days
+              runbook_url: docs/operate/alerts.md#kvcoretokenexpiring
+      - {eval_time: 135m, alertname: KvcoreCertificateExpiring, exp_alerts: []}
+      - {eval_time: 150m, alertname: KvcoreTokenExpiring, exp_alerts: []}
+
+  # One request in the 10th minute raises no alert. A job that runs every five minutes from the 40th to the 60th does.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_expired_token_refusals_total{job="kvcore-node", instance="node-1:8000"}'
+        values: '0x9 1x29 2x4 3x4 4x4 5x4 6x20'
+    alert_rule_test:
+      - {eval_time: 14m, alertname: KvcoreExpiredTokenInUse, exp_alerts: []}
+      - {eval_time: 25m, alertname: KvcoreExpiredTokenInUse, exp_alerts: []}
+      - eval_time: 55m
+        alertname: KvcoreExpiredTokenInUse
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A program keeps sending an expired token, most recently within the last six minutes
+              runbook_url: docs/operate/alerts.md#kvcoreexpiredtokeninuse
+      - {eval_time: 66m, alertname: KvcoreExpiredTokenInUse, exp_alerts: []}
+
   # Fires at 1.5 %, not at 1.4 %, and ends when requests succeed again.
   - interval: 1m
     input_series:

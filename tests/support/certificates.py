@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import trustme
@@ -33,6 +34,14 @@ class Authority:
         replace_file(cert_file, b"".join(pem.bytes() for pem in certificate.cert_chain_pems))
         replace_file(key_file, certificate.private_key_pem.bytes())
         return cert_file, key_file
+
+
+def issue_dated(age_days: float, days_left: float, authority: trustme.CA | None = None) -> trustme.LeafCert:
+    """Return a certificate for this machine that began `age_days` ago, and ends in `days_left`."""
+    now = datetime.now(UTC)
+    begin = now - timedelta(days=age_days)
+    end = now + timedelta(days=days_left)
+    return (authority or trustme.CA()).issue_cert(HOST, not_before=begin, not_after=end)
 
 
 def node_settings(folder: Path, authority: Authority, *, clients: Authority | None = None) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """`kvctl doctor`: what is wrong with the servers of each tier, and what to do.
 
 A backend examines its own servers (`BackendFactory.diagnose`). This module makes the checks that all backends share:
-whether the backend works, whether the clocks agree, and whether a plugin is broken.
+whether the backend works, whether the clocks agree, whether a plugin is broken, and whether a certificate ends soon.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import msgspec
 from kvcore.backends.factory import Diagnosis, Finding, Kind
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
+from kvcore.node.expiry import check_certificates
 from kvcore.registry import PluginRegistry
 
 _TIMEOUT_S: Final = 20.0
@@ -40,6 +41,8 @@ async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[T
 
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
+    expiring = sorted(set(check_certificates(resolved, unreadable_files=set())))
+    local_findings += [Finding(level="warning", subject="TLS", summary=each, remedy="renew it") for each in expiring]
     return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections
 
 

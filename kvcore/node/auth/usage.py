@@ -42,6 +42,7 @@ class TokenUsage:
         self._rate_limit = optional_rate_limit(limits.token_rate_per_s, limits.token_burst)
         self.has_rate_limit = self._rate_limit is not None
         self._count_limit_hit = metrics.http.count_limit_hit
+        self._expired_refusals = metrics.expired_token_refusals
 
         self._current: dict[str, TokenCounts] = {}
         self._earlier: deque[dict[str, TokenCounts]] = deque()
@@ -69,8 +70,9 @@ class TokenUsage:
         self._current[name].refusals += 1
         self._log_refusal(name, f"{problem} (logged once a minute; `kvctl status` shows the rate)")
 
-    def log_expired(self, name: str) -> None:
-        """Log once a minute that a request was refused because its token has expired."""
+    def count_expired(self, name: str) -> None:
+        """Count a request as refused because its token has expired. Log this once a minute."""
+        self._expired_refusals.inc()
         self._log_refusal(name, "expired (logged once a minute)")
 
     def _log_refusal(self, name: str, reason: str) -> None:

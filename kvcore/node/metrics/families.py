@@ -63,6 +63,12 @@ class Metrics:
         families.gauge(
             "kvcore_broken_files", "Replaced certificates and secrets that cannot be used. The old content stays valid."
         ).labels().set_function(count_broken_files)
+        self.expiring = families.gauge(
+            "kvcore_expiring", "What expires soon, and certificates that have expired.", kind=("certificate", "token")
+        )
+        self.expired_token_refusals = families.counter(
+            "kvcore_expired_token_refusals_total", "Refusals of an expired token, over HTTP or the Redis port."
+        ).labels()
         self.purged = families.counter(
             "kvcore_purged_total",
             "Expired values that this process has freed in the store, and old deletes and responses that it has removed.",

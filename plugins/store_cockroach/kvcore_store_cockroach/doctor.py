@@ -57,7 +57,10 @@ _CONNECTION_ERRORS: Final = (
     ("not support SSL", 'the server does not offer TLS: enable it there, or set {tls} to "disable"'),
     ("SSL .*required|secure mode", 'the server requires TLS: set {tls} to "verify-full"'),
     ("pg_hba", "the server allows no such connection: set {tls}, or change pg_hba.conf"),
-    ("certificate|ssl", "the TLS handshake failed: check store.{backend}.tls_ca_file and the names in the certificate"),
+    (
+        "certificate|ssl",
+        "the TLS handshake failed: check store.{backend}.tls_ca_file, the names in the certificate, and whether a certificate has expired",
+    ),
     ("password|role|user", "the login failed: check {login}"),
     ("", "the connection failed: check {hosts} and the network"),
 )

@@ -169,6 +169,19 @@ def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str, proc
     assert resolved - read_versions((ROOT / "constraints.txt").read_text()) == set()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("processor", "reads_certificates"), [("x86_64", False), ("aarch64", True)])
+def test_start_sh_needs_no_compiler_on_a_mac(processor: str, reads_certificates: bool) -> None:
+    """`cryptography` has no wheel for Intel processors, so it is left out there."""
+    target = (f"--python={sys.executable}", f"--python-platform={processor}-apple-darwin")
+    libraries = ("pyproject.toml", "--extra=embedded", "--extra=deploy", PINNED)
+    only_wheels = ("--only-binary=:all:", "--no-binary=kvcore")
+
+    resolved = read_versions(run("uv", "pip", "compile", *only_wheels, *target, *libraries, cwd=ROOT))
+
+    assert ("cryptography" in dict(resolved)) == reads_certificates
+
+
 @pytest.mark.parametrize(
     "versions",
     [
