@@ -29,7 +29,8 @@ def main() -> None:
     from kvcore.cli._app import app
 
     try:
-        app(prog_name="kvctl")
+        # On Windows, Typer would expand *, ~, $NAME and %NAME% in every argument, even in a quoted key or value.
+        app(prog_name="kvctl", windows_expand_args=False)
     except Exception:  # noqa: BLE001 - Python would print the traceback with any password in it
         sys.exit(redact(traceback.format_exc().rstrip()))
 

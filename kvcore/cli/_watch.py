@@ -132,7 +132,8 @@ def _iter_pages(client: Client, prefix: str, after: str, *, values: bool) -> Ite
             print_message(f"reconnecting: {error}")
         is_down = True
 
-    for page in client.watch_pages(prefix, after=after, values=values, on_retry=print_retry):
+    wait_s = 2 if sys.platform == "win32" else 20  # on Windows, Ctrl-C takes effect only when a request ends
+    for page in client.watch_pages(prefix, after=after, values=values, wait_s=wait_s, on_retry=print_retry):
         if is_down:
             print_message("reconnected")
         is_down = False

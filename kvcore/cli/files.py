@@ -102,11 +102,13 @@ def _rename(source: Path, target: Path) -> bool:
 
 def fsync_path(path: Path) -> None:
     """Wait until a file, or the list of files in a folder, is on the disk."""
-    is_windows = sys.platform == "win32"  # Windows cannot sync a folder, or a file that is open only for reading
-    if is_windows and path.is_dir():
+    if sys.platform == "win32":  # Windows cannot sync a folder, or a file that is open only for reading
+        if not path.is_dir():
+            with path.open("r+b") as file:  # `os.open` defaults to text mode, which removes a final byte 0x1A
+                os.fsync(file.fileno())
         return
 
-    descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
