@@ -13,6 +13,7 @@ import typer
 
 from kvcore.cli._config import check_plugins
 from kvcore.cli._connection import Connection, connected, format_error
+from kvcore.cli._options import prefix_flag
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli._status import format_summary
 from kvcore.cli.settings import (
@@ -60,8 +61,7 @@ def doctor(
         bool, typer.Option("--exercise", help="Try every kind of request on a running node, with temporary keys.")
     ] = False,
     prefix: Annotated[
-        str | None,
-        typer.Option(help=f"With --exercise: how the temporary keys begin. Default: {_EXERCISE_PREFIX}"),
+        str | None, prefix_flag(f"With --exercise: how the temporary keys begin. Default: {_EXERCISE_PREFIX}")
     ] = None,
     store: StoreUrl = None,
     cache: CacheUrl = None,

@@ -19,6 +19,7 @@ from kvcore.cli._options import (
     check_version,
     confirm,
     describe_write,
+    prefix_flag,
     read_key,
     resolve_idempotency_key,
 )
@@ -149,9 +150,7 @@ def revert(
 def erase_history(
     connection: Connection,
     key: Annotated[str | None, typer.Argument(metavar="KEY", show_default=False, parser=read_key)] = None,
-    prefix: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Erase for all keys that begin with this text; '' is every key.")
-    ] = None,
+    prefix: Annotated[str | None, prefix_flag("Erase for all keys that begin with this text; '' is every key.")] = None,
     yes: Yes = False,
     as_json: AsJson = False,
 ) -> None:

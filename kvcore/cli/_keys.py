@@ -24,6 +24,7 @@ from kvcore.cli._options import (
     describe_write,
     looks_like_literal,
     parse_ttl,
+    prefix_flag,
     read_key,
     refuse_options,
     resolve_idempotency_key,
@@ -63,9 +64,7 @@ Keys = Annotated[list[str] | None, typer.Argument(metavar="KEY", show_default=Fa
 def get(
     connection: Connection,
     keys: Keys = None,
-    prefix: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Print all keys that begin with this text.")
-    ] = None,
+    prefix: Annotated[str | None, prefix_flag("Print all keys that begin with this text.")] = None,
     output: ValueFile = None,
     version: Annotated[
         str | None,
@@ -239,10 +238,7 @@ def put(
 def delete(
     connection: Connection,
     keys: Keys = None,
-    prefix: Annotated[
-        str | None,
-        typer.Option(metavar="TEXT", help="Delete all keys that begin with this text; '' is every key."),
-    ] = None,
+    prefix: Annotated[str | None, prefix_flag("Delete all keys that begin with this text; '' is every key.")] = None,
     no_undo: Annotated[
         bool, typer.Option("--no-undo", help="With --prefix: keep nothing, so that `kvctl undo` cannot restore it.")
     ] = False,

@@ -15,7 +15,7 @@ import typer
 
 from kvcore.cli._connection import Connection, connected
 from kvcore.cli._glob import compile_glob
-from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, refuse_options
+from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, read_key, refuse_options
 from kvcore.cli._output import AsJson, format_key, hint_at_pattern, print_message, show
 from kvcore.wire.decoding import json_decoder
 
@@ -45,8 +45,12 @@ def list_keys(
     long: Annotated[
         bool, typer.Option("--long", "-l", help="Also print the size, the time since the last write, and the expiry.")
     ] = False,
-    start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher ones.")] = None,
-    end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this one.")] = None,
+    start: Annotated[
+        str | None, typer.Option(metavar="KEY", parser=read_key, help="List only this key and higher ones.")
+    ] = None,
+    end: Annotated[
+        str | None, typer.Option(metavar="KEY", parser=read_key, help="List only keys below this one.")
+    ] = None,
     reverse: Annotated[bool, typer.Option("--reverse", help="List in descending order.")] = False,
     delimiter: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Print folders that end with TEXT instead of the keys in them.")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvcore.cli._connection import Connection, connected
-from kvcore.cli._options import parse_ttl
+from kvcore.cli._options import parse_ttl, read_key
 from kvcore.cli._output import ExitCode, print_message
 from kvcore.errors import LockLostError, LockTimeoutError
 from kvcore.system.signals import signal_handler
@@ -36,7 +36,7 @@ _EXIT_SIGNAL_BASE: Final = 128
 @connected
 def lock(
     connection: Connection,
-    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The key of the lock.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, parser=read_key, help="The lock's key.")],
     command: Annotated[
         list[str], typer.Argument(metavar="-- COMMAND...", show_default=False, help="A program and its arguments.")
     ],
@@ -58,9 +58,9 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    The command gets stdin and signals, the fencing token in KV_LOCK_FENCING_TOKEN, and the value of the lock's key in
-    KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits with the code of the command,
-    or with 4 after --timeout.
+    The command gets stdin, the caller's other descriptors and signals, the fencing token in KV_LOCK_FENCING_TOKEN, and
+    the value of the lock's key in KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits
+    with the code of the command, or with 4 after --timeout.
 
     If the lock is lost, the command's process group gets SIGTERM, then SIGKILL, and the exit code is 5. On Windows, the
     command and its children are ended at once. If kvctl is killed, or paused until the lock is lost, the group gets
@@ -102,7 +102,8 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     ):
         try:
             # Start a session, because a background process group in this session could not read from the terminal.
-            process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True)  # noqa: S603 - the user's own
+            # Keep the caller's descriptors open, as for `<(…)`. Python opens its own so that no child inherits them.
+            process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True, close_fds=False)  # noqa: S603 - the user's own
         except OSError as error:
             print_message(f"cannot run {command[0]}: {error.strerror}")
             return _EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_CANNOT_RUN

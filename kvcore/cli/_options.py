@@ -7,7 +7,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
@@ -35,6 +35,11 @@ def read_key(argument: str) -> str:
             f" `xargs -d '\\n'` does. If it is the key itself, write it as {shlex.quote(format_key(argument))}."
         )
     return parse_key(argument)
+
+
+def prefix_flag(text: str) -> Any:
+    """Declare the option --prefix, with `text` as its help."""
+    return typer.Option("--prefix", metavar="TEXT", parser=read_key, help=text)
 
 
 def parse_duration(text: str) -> int | None:
@@ -98,9 +103,7 @@ Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False, parser=re
 Prefix = Annotated[
     str, typer.Argument(metavar="[PREFIX]", show_default=False, parser=read_key, help="What the keys begin with.")
 ]
-PrefixOption = Annotated[
-    str | None, typer.Option("--prefix", metavar="TEXT", parser=read_key, help="The same as PREFIX.")
-]
+PrefixOption = Annotated[str | None, prefix_flag("The same as PREFIX.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Ack = Annotated[
     Literal["accepted", "stored"] | None,

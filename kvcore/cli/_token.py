@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 import typer
 
 from kvcore.cli._connection import Connection, connected
-from kvcore.cli._options import Yes, confirm, parse_duration
+from kvcore.cli._options import Yes, confirm, parse_duration, prefix_flag
 from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
 from kvcore.errors import PluginError, SettingsError
@@ -49,8 +49,7 @@ def create(
     name: Annotated[str, typer.Argument(help="Who uses the token: up to 100 of A-Z a-z 0-9 . _ @ -")],
     scopes: Annotated[list[str], typer.Option("--scope", help="read, write or admin. Can be repeated.")],
     prefixes: Annotated[
-        list[str] | None,
-        typer.Option("--prefix", help="Allow only keys that begin with this text. Can be repeated. Default: all keys."),
+        list[str] | None, prefix_flag("Allow only keys that begin with this text. Can be repeated. Default: all keys.")
     ] = None,
     expires: Annotated[
         str | None,

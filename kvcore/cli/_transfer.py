@@ -8,15 +8,16 @@ import sys
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal, cast
 
 import typer
 
+from kvcore.backends.authenticator import UNRESTRICTED, Grant, Scope
 from kvcore.cli._connection import Connection, connected, long_retries
-from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, refuse_options
+from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, prefix_flag, refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
-from kvcore.errors import AccessError, KvcoreError, RequestError, SettingsError, UnavailableError
+from kvcore.errors import AccessError, ForbiddenError, KvcoreError, RequestError, SettingsError, UnavailableError
 from kvcore.system.extras import install_hint
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ def import_keys(
             help="Keep the versions in FILE, and skip keys that have a newer version or deletion. Needs the scope admin.",
         ),
     ] = False,
-    prefix: Annotated[str, typer.Option(metavar="TEXT", help="Put this text before each key.")] = "",
+    prefix: Annotated[str, prefix_flag("Put this text before each key.")] = "",
     media_type: Annotated[
         Literal["application/octet-stream", "application/json", "text/plain"],
         typer.Option(help="The media type of values from etcd and Consul, which do not have one."),
@@ -148,7 +149,9 @@ def import_keys(
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue an interrupted import of the same file, if there is one.")
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check all entries, but write nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the token and all entries, but write nothing.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Import keys from a file, or from Redis or Valkey. Existing keys are overwritten.
@@ -198,7 +201,7 @@ def import_keys(
 
         limits = _fetch_limits(connection, required=dry_run)
         client = stack.enter_context(connection.open(retries=long_retries()))
-        write_batch = _choose_writer(client, limits, keep_versions=keep_versions, dry_run=dry_run)
+        write_batch = _choose_writer(connection, client, limits, keep_versions=keep_versions, dry_run=dry_run)
         importer = Importer(source, options, failed, progress_path, resume=resume)
         update_progress = stack.enter_context(
             progress_bar("entries read", source.stat.st_size if source.stat else None)
@@ -267,7 +270,7 @@ def _import_redis(
                 connection.open(retries=long_retries()) as client,
                 progress_bar("keys read", reader.count_keys()) as update_progress,
             ):
-                write_batch = _choose_writer(client, limits, keep_versions=False, dry_run=dry_run)
+                write_batch = _choose_writer(connection, client, limits, keep_versions=False, dry_run=dry_run)
                 write_batches(reader.read_batches(), write_batch, summary, report)
         except BaseException:  # also Ctrl-C; raised again
             if summary.read:
@@ -291,12 +294,14 @@ def _format_redis_name(name: bytes) -> str:
         return repr(name[:200]).removeprefix("b")
 
 
-def _choose_writer(client: Client, limits: Limits | None, *, keep_versions: bool, dry_run: bool) -> BatchWriter:
+def _choose_writer(
+    connection: Connection, client: Client, limits: Limits | None, *, keep_versions: bool, dry_run: bool
+) -> BatchWriter:
     from kvcore.cli.transfer.dry_run import DryRunWriter
     from kvcore.cli.transfer.importer import ItemWriter
 
     if limits and dry_run:
-        return DryRunWriter(limits, keep_versions=keep_versions)
+        return DryRunWriter(limits, _fetch_grant(connection), keep_versions=keep_versions)
     return ItemWriter(client, keep_versions=keep_versions)
 
 
@@ -345,6 +350,19 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
     if limits is None:
         raise SettingsError(f"{connection.url} is a worker, which does not accept keys. Use the URL of a node")
     return limits
+
+
+def _fetch_grant(connection: Connection) -> Grant:
+    """Return what the token allows. If a proxy hides that, say so and allow everything."""
+    with connection.open() as client:
+        try:
+            caller = client.whoami()
+        except (ForbiddenError, RequestError, UnavailableError) as error:
+            if isinstance(error, UnavailableError) and error.status not in _NOT_ROUTED:
+                raise
+            print_message("warning: the dry run cannot check the token, because /whoami does not reach a node")
+            return UNRESTRICTED
+    return Grant(caller.name, cast("frozenset[Scope]", frozenset(caller.scopes)), tuple(caller.prefixes))
 
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:

@@ -62,6 +62,9 @@ CLI_INTRO: Final = """\
 | 126, 127 | `kvctl lock` cannot run, or cannot find, its command. Otherwise it exits with the code of that command |
 | 128 + N | the signal N ended the command: 130 is Ctrl-C |
 
+If the reader of a pipe leaves early, as in `kvctl list | head -1`, kvctl can exit with 1 and no message,
+which fails a script with `set -o pipefail`.
+
 ## Connection options
 
 The commands that show `[connection options]` talk to a node, and have these options:
@@ -92,8 +95,9 @@ With `--json`, both print one document. A single key has no such wrapper.
 The exit code is 1 if a key failed, and otherwise 3 if a key is missing. A prefix without keys is a success.
 `get --prefix --json` holds all values in memory; `list --values --json` does not. `list --count` reads all keys of the prefix.
 
-To pass keys to another command, use `kvctl list app/ | xargs -d '\\n' kvctl delete`. This works with any key.
-`list` prints an unusual key as a JSON string, and commands accept that form, also after `--`.
+To pass keys to another command, use `kvctl list app/ | xargs -r -d '\\n' kvctl delete`.
+This works with any key, and because of `-r`, also if there are no keys.
+`list` prints an unusual key as a JSON string, and every argument or option that is a key or a prefix accepts that form, also after `--`.
 Plain `xargs` removes the quotes. That is safe too, but kvctl then refuses a key with a leading hyphen, a double quote,
 a backslash or a control character, and exits with 2.
 Do not loop over `$(kvctl list)`: the shell splits keys at spaces.

@@ -347,3 +347,21 @@ def test_no_token_is_shown(auth_node: AuthNode) -> None:
     text = "\n".join([*outputs, *auth_node.node.lines])
     secrets = [*auth_node.tokens.values(), *(hash_token(token).hex() for token in auth_node.tokens.values())]
     assert not any(part in text for secret in secrets for part in (secret[:24], secret[-24:]))
+
+
+@pytest.mark.parametrize("options", [(), ("--prefix=a/",), ("--prefix=kvcore/",), ("--keep-versions",)])
+def test_a_dry_run_of_an_import_ends_as_the_import_does(
+    auth_node: AuthNode, tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    """This holds for each token, and for an unknown token."""
+    entry = f'{{"key": "imported", "value": 1, "version": "{"0" * 23}1"}}'.encode()
+
+    def find_exit_codes(*more_options: str) -> dict[str, int]:
+        codes = {}
+        for name, token in (auth_node.tokens | {"unknown": new_token()}).items():
+            (tmp_path / "failed").unlink(missing_ok=True)
+            arguments = ("import", "-", "--failed", tmp_path / "failed", *options, *more_options)
+            codes[name] = kvctl(*arguments, stdin=entry, KVCORE_URL=auth_node.node.url, KVCORE_TOKEN=token).exit_code
+        return codes
+
+    assert find_exit_codes("--dry-run") == find_exit_codes()

@@ -315,6 +315,18 @@ def test_kvctl_exits_with_5_after_a_loss(embedded: NodeProcess, other: Client, k
     assert token <= taken.result().version
 
 
+@pytest.mark.linux
+def test_the_command_inherits_only_the_descriptors_of_the_caller(embedded: NodeProcess, key: str) -> None:
+    """It has the same descriptors as without kvctl, so neither a socket of kvctl nor the pipe to its guard."""
+
+    def run(*wrapper: str) -> bytes:
+        script = """"$@" sh -c 'ls /proc/$$/fd; cat "$0"' <(echo manifest) 7</dev/null"""
+        return subprocess.run(["bash", "-c", script, "bash", *wrapper], capture_output=True, check=True).stdout
+
+    assert run().endswith(b"7\nmanifest\n")
+    assert run(*KVCTL, "lock", key, f"--url={embedded.url}", "--") == run()
+
+
 @pytest.mark.slow
 def test_kvctl_connects_the_command(embedded: NodeProcess, other: Client, key: str) -> None:
     """It passes stdin, the token, the holder and the exit code on."""

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 
+from kvcore.backends.authenticator import Grant
 from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Result
 from kvcore.errors import KvcoreError
@@ -14,16 +15,22 @@ from kvcore.wire.validation.entries import EntryValidator, check_expiry, parse_e
 class DryRunWriter:
     """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.
 
-    `limits` are the node's limits.
+    `limits` are the node's limits, and `grant` is what the token allows.
     """
 
-    def __init__(self, limits: Limits, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, limits: Limits, grant: Grant, *, keep_versions: bool, now_s: Callable[[], float] = time.time
+    ) -> None:
         self._validator = EntryValidator(limits)
         self._keep_versions = keep_versions
+        self._grant = grant
         self._now_s = now_s
 
     def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
-        """Check items and return the result of each."""
+        """Check items and return the result of each. Raises ForbiddenError if the node would refuse them all."""
+        if items and self._keep_versions:
+            self._grant.check("admin", "")
+
         return [self._check_item(item) for item in items]
 
     def _check_item(self, item: ImportItem) -> Result:
@@ -37,6 +44,7 @@ class DryRunWriter:
                 entry = Entry(Version(item.version or ""), item.value, expires_at_ms=expires_at_ms)
                 self._validator.check_restored(entry, now_ms)
             else:
+                self._grant.check("write", item.key)
                 self._validator.check_value(item.value)
                 check_expiry(expires_at_ms, now_ms)
             parse_embedded_value(EmbeddedValue(binary_value=item.value), item.media_type)

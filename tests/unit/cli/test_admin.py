@@ -239,6 +239,21 @@ def test_an_import_works_if_a_proxy_hides_the_limits(
     assert list(memory_node.entries) == ["a"]
 
 
+@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (403, 0), (404, 0), (503, 1)])
+def test_a_dry_run_warns_if_a_proxy_hides_the_grant(
+    node: FakeNode, memory_node: MemoryNode, monkeypatch: pytest.MonkeyPatch, status: int, exit_code: int
+) -> None:
+    """The import itself does not need that path. An outage is a failure, because the token may be wrong."""
+    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
+    node.respond_with(lambda request: httpx.Response(status) if request.url.path == "/whoami" else memory_node(request))
+    connect_kvctl(monkeypatch, node)
+
+    result = kvctl("import", "-", "--dry-run", "--failed", "-", stdin=b'{"key":"a","value":1}\n')
+
+    assert result.exit_code == exit_code, result.output
+    assert ("cannot check the token" in result.stderr) == (exit_code == 0)
+
+
 @pytest.mark.parametrize("response", [httpx.Response(404, text="not found"), httpx.Response(200, text="<html>")])
 def test_an_import_stops_if_the_server_is_not_a_node(node: FakeNode, tmp_path: Path, response: httpx.Response) -> None:
     """The lines are not to blame, so none is recorded as failed."""

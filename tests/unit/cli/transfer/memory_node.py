@@ -79,6 +79,8 @@ class MemoryNode:
                 return httpx.Response(200, json={"status": "ready"})
             if path == "/health":
                 return httpx.Response(200, json=HEALTH)
+            if path == "/whoami":
+                return httpx.Response(200, json={"data": {"name": "ada", "scopes": ["write"], "prefixes": [""]}})
             if path == "/keys":
                 return self._page(**request.url.params)
             if path in ("/batch", "/admin/restore"):

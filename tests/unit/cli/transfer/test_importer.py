@@ -15,6 +15,7 @@ import httpx
 import msgspec
 import pytest
 
+from kvcore.backends.authenticator import UNRESTRICTED
 from kvcore.cli.transfer import importer, request_size
 from kvcore.cli.transfer.dry_run import DryRunWriter
 from kvcore.cli.transfer.entries import ImportItem
@@ -297,7 +298,7 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
         replace(good, version="f" * 24 + OLD),
         replace(good, version=OLD + "f" * 24),
     ]
-    results = DryRunWriter(limits, keep_versions=True, now_s=NOW.timestamp)([good, *bad])
+    results = DryRunWriter(limits, UNRESTRICTED, keep_versions=True, now_s=NOW.timestamp)([good, *bad])
     assert results[0] == "written"
     assert all(isinstance(result, RequestError) for result in results[1:]), results
 
