@@ -18,7 +18,6 @@ import typer.main
 
 from deploy.downloads import find_downloaded
 from kvcore.system import secret
-from kvcore.system.reloading import claim_files
 
 pytest_plugins = [
     "tests.support.encrypted_nodes",
@@ -92,12 +91,6 @@ def _find_plugins_once() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kvcore.registry.entry_points", lambda group: find(group, tuple(sys.path)))
         yield
-
-
-@pytest.fixture(autouse=True)
-def _disown_files() -> None:
-    """Keep a file that an earlier test has broken from degrading the nodes of this test."""
-    claim_files("an earlier test")
 
 
 @pytest.fixture(autouse=True)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from kvcore.system.extras import install_hint
+from kvcore.system.reloading import claim_files
 
 if TYPE_CHECKING:
     from kvcore.client import AsyncClient, Client
@@ -42,6 +43,11 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         with suppress(Exception):
             import_module("kvcore.client")
             import_module("kvcore.testing.pytest_plugin._server").finish_imports()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Keep the files that this test has opened, and has perhaps deleted, from degrading the node of a later test."""
+    claim_files("an earlier test")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

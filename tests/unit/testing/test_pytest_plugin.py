@@ -112,3 +112,33 @@ def test_a_missing_server_is_explained(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, source).stdout
     assert "1 passed, 1 error" in output
     assert "[embedded]" in output
+
+
+FILE_TESTS = """
+import pytest
+import kvcore.system.reloading
+from kvcore.plugin import ReloadedFile
+
+kvcore.system.reloading._INTERVAL_S = 0
+uncollected = []
+
+@pytest.fixture
+def deleted_file(tmp_path):
+    (tmp_path / "list").touch()
+    uncollected.append(ReloadedFile(str(tmp_path / "list"), bytes.split))
+    (tmp_path / "list").unlink()
+
+def test_without_a_node(deleted_file):
+    pass
+
+def test_later_node(kvcore_client):
+    assert kvcore_client.health().status == "healthy"
+
+def test_own_file(deleted_file, kvcore_client):
+    assert kvcore_client.health().status == "degraded"
+"""
+
+
+def test_a_file_degrades_only_the_node_of_its_own_test(tmp_path: Path) -> None:
+    """The object that reads the file can outlive its test, until the garbage collector runs."""
+    assert "3 passed" in run_pytest(tmp_path, FILE_TESTS).stdout
