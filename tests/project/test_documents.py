@@ -283,6 +283,21 @@ def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == files
 
 
+def test_no_block_of_commands_has_a_comment() -> None:
+    """An interactive zsh takes `#` for an argument or a command, which also breaks a chain of `&&`."""
+    blocks = [*find_code_blocks("console"), *find_code_blocks("sh")]
+
+    assert [line for block in blocks for line in block.splitlines() if re.search(r"(^|\s)#", line)] == []
+
+
+def test_no_command_names_only_the_target_of_systemd() -> None:
+    """Stopping the target does not wait for the processes, and starting it succeeds although they fail."""
+    commands = list(find_mentions(r"systemctl [a-z -]+ kvcore\.target[^`&\n]*", prefix="docs/"))
+
+    assert commands
+    assert [(name, line) for name, line in commands if not re.search(r"kvcore-node@|target\.wants", line)] == []
+
+
 def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
     """The check by itself and the check of an update get the user and the configuration file of a node."""
     unit = dict(re.findall(r"(?m)^(\w+)=(.*)$", (ROOT / "deploy/systemd/common.conf").read_text(encoding="utf-8")))
@@ -317,6 +332,16 @@ def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
         ("docs/operate/operations.md", "versions are ahead of its clock"),
         ("docs/use/adapters.md", "`incr_version` gives the key the default timeout"),
         ("deploy/monitoring/README.md", "both the nodes and the workers"),
+        ("docs/deploy/bare-machines.md", "ReadWritePaths=-/backup\\n"),
+        ("docs/deploy/bare-machines.md", "After=network-online.target\\nWants=network-online.target"),
+        ("docs/deploy/bare-machines.md", "apt-get install --yes python3-venv nginx-light\npython3 -m venv"),
+        ("docs/deploy/bare-machines.md", "systemctl start kvcore-migrate\nkvctl doctor"),
+        ("docs/deploy/bare-machines.md", "journalctl -u"),
+        ("docs/deploy/tls.md", "cannot see when the certificates of NGINX"),
+        ("docs/reference/cli.md", "xargs -r "),
+        ("docs/use/changes.md", "HTTP/2"),
+        ("docs/use/transactions.md", "Locks are not fair"),
+        ("plugins/auth_jwt/README.md", "`sub`"),
         ("CHANGELOG.md", "add `--ttl` with the remaining time"),
     ],
 )
