@@ -59,11 +59,6 @@ def _throughput(results: Results) -> str:
     return f"{format_table(rows)}\n{conditions}\n"
 
 
-def _requirements(results: Results) -> str:
-    result = results["rates"]
-    return f"{report.check_requirements(result)}\n{result.conditions}\n"
-
-
 def _comparisons(results: Results, *, faster: bool) -> str:
     """Return the cases in which kvcore is faster than another system, or those in which it is slower."""
     cases = []
@@ -121,7 +116,6 @@ def _queue_benefit(results: Results) -> str:
 
 _SUMMARIES: Final[dict[str, Callable[[Results], str]]] = {
     "throughput": _throughput,
-    "requirements": _requirements,
     "faster": partial(_comparisons, faster=True),
     "slower": partial(_comparisons, faster=False),
     "bulk-cost": _bulk_cost,
