@@ -129,7 +129,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorecertificateexpiring
 
       - alert: KvcoreTokenExpiring
-        # Nodes share their tokens, so there is one alert for all. A token in a file that lives for an hour raises none.
+        # Nodes share their tokens, so there is one alert for all. `for` is longer than the life of a one-hour token.
         expr: max(kvcore_expiring{kind="token"}) > 0
         for: 65m
         labels: {severity: warning}

@@ -58,9 +58,9 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    The command gets stdin, the caller's other descriptors and signals, the fencing token in KV_LOCK_FENCING_TOKEN, and
-    the value of the lock's key in KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits
-    with the code of the command, or with 4 after --timeout.
+    The command gets signals, the caller's file descriptors including stdin, the fencing token in KV_LOCK_FENCING_TOKEN,
+    and the value of the lock's key in KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl
+    exits with the code of the command, or with 4 after --timeout.
 
     If the lock is lost, the command's process group gets SIGTERM, then SIGKILL, and the exit code is 5. On Windows, the
     command and its children are ended at once. If kvctl is killed, or paused until the lock is lost, the group gets

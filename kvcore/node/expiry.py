@@ -42,14 +42,14 @@ async def watch_expiry(resolved: ResolvedSettings, metrics: Metrics, authenticat
 
 
 def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -> Iterator[str]:
-    """Yield a warning for each certificate that ends soon or has ended. Log each new one of `unreadable_files`."""
+    """Yield a warning for each certificate near or past its end. Log unreadable files once, by adding them to a set."""
     now = to_datetime(now_ms())
     tables = [resolved.settings.http, resolved.authentication, resolved.tracing]
     for table in (*tables, *resolved.backends.values(), *resolved.plugins.values()):
-        # A chain ends with its earliest certificate. An old authority is harmless if the file has its successor.
+        # In a chain, the first end counts. Among authorities, the last end counts, because that is the successor.
         for setting, choose in (("tls_cert_file", min), ("tls_ca_file", max), ("tls_client_ca_file", max)):
             file = str(getattr(table, setting, None) or "")
-            if not os.path.exists(file):  # noqa: PTH110 - `Path("")` exists; others report a missing file
+            if not os.path.exists(file):  # noqa: PTH110 - unlike `Path`, this is False for ""
                 continue
 
             try:

@@ -349,9 +349,12 @@ def test_no_token_is_shown(auth_node: AuthNode) -> None:
     assert not any(part in text for secret in secrets for part in (secret[:24], secret[-24:]))
 
 
-@pytest.mark.parametrize("options", [(), ("--prefix=a/",), ("--prefix=kvcore/",), ("--keep-versions",)])
+@pytest.mark.parametrize(
+    ("option", "allowed"),
+    [("--prefix=", WRITE), ("--prefix=a/", WRITE_A), ("--prefix=kvcore/", set()), ("--keep-versions", {"admin"})],
+)
 def test_a_dry_run_of_an_import_ends_as_the_import_does(
-    auth_node: AuthNode, tmp_path: Path, options: tuple[str, ...]
+    auth_node: AuthNode, tmp_path: Path, option: str, allowed: set[str]
 ) -> None:
     """This holds for each token, and for an unknown token."""
     entry = f'{{"key": "imported", "value": 1, "version": "{"0" * 23}1"}}'.encode()
@@ -360,8 +363,10 @@ def test_a_dry_run_of_an_import_ends_as_the_import_does(
         codes = {}
         for name, token in (auth_node.tokens | {"unknown": new_token()}).items():
             (tmp_path / "failed").unlink(missing_ok=True)
-            arguments = ("import", "-", "--failed", tmp_path / "failed", *options, *more_options)
+            arguments = ("import", "-", "--failed", tmp_path / "failed", option, *more_options)
             codes[name] = kvctl(*arguments, stdin=entry, KVCORE_URL=auth_node.node.url, KVCORE_TOKEN=token).exit_code
         return codes
 
-    assert find_exit_codes("--dry-run") == find_exit_codes()
+    expected = {name: 0 if name in allowed else 1 for name in (*auth_node.tokens, "unknown")}
+    assert find_exit_codes("--dry-run") == expected
+    assert find_exit_codes() == expected

@@ -13,7 +13,6 @@ import msgspec
 from kvcore.backends.factory import Diagnosis, Finding, Kind
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
-from kvcore.node.expiry import check_certificates
 from kvcore.registry import PluginRegistry
 
 _TIMEOUT_S: Final = 20.0
@@ -30,6 +29,8 @@ class TierFindings(msgspec.Struct, frozen=True, kw_only=True):
 
 async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[TierFindings]:
     """Examine all tiers at the same time."""
+    from kvcore.node.expiry import check_certificates  # noqa: PLC0415 - kvctl imports this module without the server
+
     settings = resolved.settings
     kinds = list(resolved.backends)
     backend_names = [str(getattr(settings, kind).backend) for kind in kinds]

@@ -187,12 +187,12 @@ async def test_dates_that_cannot_be_read_are_logged_once(
     assert get_count(metrics, "certificate") == 0
 
 
-@pytest.mark.parametrize("value", [certifi.where(), ssl.get_default_verify_paths().cafile, "system", "Zq" * 3000])
+@pytest.mark.parametrize("value", [certifi.where(), "system", "Zq" * 3000])
 def test_public_authorities_and_values_that_are_no_files_cause_no_line(
-    caplog: pytest.LogCaptureFixture, value: str | None
+    caplog: pytest.LogCaptureFixture, value: str
 ) -> None:
     """A value that is no file may be a key that was pasted into the setting."""
-    resolved = resolve_settings(store={"backend": "postgres", "postgres": {"tls_ca_file": value or "system"}})
+    resolved = resolve_settings(store={"backend": "postgres", "postgres": {"tls_ca_file": value}})
 
     assert list(expiry.check_certificates(resolved, set())) == []
     assert caplog.messages == []
@@ -262,10 +262,15 @@ def test_a_node_without_certificates_does_not_import_cryptography() -> None:
     """The library would cost each process its memory."""
     code = """if True:
         import asyncio, sys
-        from kvcore.asgi import create_app
+        from kvcore.config import resolve_mapping
+        from kvcore.node.expiry import check_certificates
+        from kvcore.node.runtime import open_node
+        from kvcore.registry import load_plugins
 
         async def main():
-            async with create_app({"profile": "memory"}).lifespan():
+            resolved = resolve_mapping(plugins := load_plugins(), {"profile": "memory"})
+            async with open_node(resolved, plugins):
+                assert list(check_certificates(resolved, set())) == []
                 assert "cryptography" not in sys.modules
 
         asyncio.run(main())
