@@ -97,7 +97,7 @@ def hint_at_pattern(text: str) -> None:
 def hint_at_prefix(key: str) -> None:
     """Print a hint if a key that does not exist looks like a folder or a pattern."""
     if key.endswith(("/", ":")):
-        print_message(f"for all keys that begin with {key!r}, use --prefix {shlex.quote(key)}")
+        print_message(f"for all keys that begin with {key!r}, use --prefix {shlex.quote(format_key(key))}")
     else:
         hint_at_pattern(key)
 

@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvcore.cli._output import print_message
+from kvcore.cli._output import format_key, print_message
 from kvcore.cli.exercise.steps import REQUIRED_STEP, STEPS, TTL_S, Sandbox, WrongResultError
 from kvcore.client import Client, Limits
 from kvcore.errors import (
@@ -130,7 +130,7 @@ def _clean_up(client: Client, prefix: str, keys: set[str]) -> StepFinding:
     if not errors:
         return StepFinding("ok", "cleanup", "removed the keys and their history")
 
-    command = f"kvctl erase-history --prefix {shlex.quote(prefix)}"
+    command = f"kvctl erase-history --prefix {shlex.quote(format_key(prefix))}"
     remedy = f"the keys expire within {TTL_S // 60} minutes. When the node works again, run `{command}`"
     return StepFinding("error", "cleanup", "a request has failed", str(errors[0]), remedy)
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 import typer
 from typer.main import get_command
 
 from kvcore.cli._app import app
-from kvcore.cli._output import format_key
+from kvcore.cli._options import read_key
+from kvcore.cli._output import format_key, hint_at_prefix
 
 FOLDER = "teams/data science/"
 OTHER_TEXTS = {
@@ -47,3 +50,11 @@ def test_all_commands_accept_a_quoted_key() -> None:
     keys = [name for name, value in plain.items() if value == FOLDER]
     assert {"get keys", "delete --prefix", "list --start", "lock name", "token create --prefix"} <= set(keys)
     assert [name for name in keys if quoted.get(name) != FOLDER] == []
+
+
+def test_a_hint_suggests_a_prefix_that_is_accepted(capsys: pytest.CaptureFixture[str]) -> None:
+    """Without the quoted form, a prefix that begins with a quote would be refused."""
+    hint_at_prefix('"a/')
+
+    (argument,) = shlex.split(capsys.readouterr().err.partition("--prefix")[2])
+    assert read_key(argument) == '"a/'
