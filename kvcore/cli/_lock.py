@@ -102,7 +102,7 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     ):
         try:
             # Start a session, because a background process group in this session could not read from the terminal.
-            # Keep the caller's descriptors open, as for `<(…)`. Python opens its own so that no child inherits them.
+            # Keep the caller's descriptors open, as for `<(…)`. Python marks kvctl's descriptors close-on-exec.
             process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True, close_fds=False)  # noqa: S603 - the user's own
         except OSError as error:
             print_message(f"cannot run {command[0]}: {error.strerror}")

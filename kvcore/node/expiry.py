@@ -46,7 +46,7 @@ def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -
     now = to_datetime(now_ms())
     tables = [resolved.settings.http, resolved.authentication, resolved.tracing]
     for table in (*tables, *resolved.backends.values(), *resolved.plugins.values()):
-        # In a chain, the first end counts. Among authorities, the last end counts, because that is the successor.
+        # A chain fails when any certificate expires. Among authorities, a successor can outlast the old authority.
         for setting, choose in (("tls_cert_file", min), ("tls_ca_file", max), ("tls_client_ca_file", max)):
             file = str(getattr(table, setting, None) or "")
             if not os.path.exists(file):  # noqa: PTH110 - unlike `Path`, this is False for ""
@@ -73,7 +73,7 @@ def _parse_dates(content: bytes) -> list[tuple[datetime, datetime]]:
     """Return the end and the beginning of each certificate in a PEM file."""
     from cryptography import x509  # noqa: PLC0415 - a process without certificates saves its memory
 
-    with warnings.catch_warnings(action="ignore"):  # it objects to the serial numbers of some public authorities
+    with warnings.catch_warnings(action="ignore"):  # some public authorities have the deprecated serial number 0
         certificates = x509.load_pem_x509_certificates(content)
     return [(each.not_valid_after_utc, each.not_valid_before_utc) for each in certificates]
 

@@ -64,7 +64,7 @@ class Metrics:
             "kvcore_broken_files", "Replaced certificates and secrets that cannot be used. The old content stays valid."
         ).labels().set_function(count_broken_files)
         self.expiring = families.gauge(
-            "kvcore_expiring", "What expires soon, and certificates that have expired.", kind=("certificate", "token")
+            "kvcore_expiring", "Expiring tokens, and expiring or expired certificates.", kind=("certificate", "token")
         )
         self.expired_token_refusals = families.counter(
             "kvcore_expired_token_refusals_total", "Refusals of an expired token, over HTTP or the Redis port."
