@@ -1,4 +1,4 @@
-"""The database file, with one connection for writes and one for reads."""
+"""The database file, with one connection for writes, one for reads, and one for long checkpoints."""
 
 import logging
 import os
@@ -11,6 +11,7 @@ from typing import Final
 import apsw
 
 from kvcore.plugin import ReadOnlyError
+from kvcore_store_sqlite.checkpointer import Checkpointer
 from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.disk_reserve import DiskReserve
 from kvcore_store_sqlite.errors import describe_error, translate_errors
@@ -25,6 +26,8 @@ logger = logging.getLogger(__name__)
 _BUSY_TIMEOUT_MS: Final = 10_000
 _IDLE_S: Final = 2.0
 _MAX_WAL_AGE_S: Final = 60.0
+_WAL_STEP_BYTES: Final = 128 << 20
+"""A commit frees at most this much of the WAL, because freeing 1 GB can take most of a second."""
 _MISSING_DATABASE: Final = (
     "the database is missing, but its log {wal} exists. Put the database back, or restore a backup with"
     " `kvctl sqlite restore`, which keeps the log. To start with an empty database, choose another path"
@@ -60,6 +63,7 @@ class DatabaseFile:
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
+            after_connections = stack.enter_context(ExitStack())  # closing a file releases SQLite's locks on it
             disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with disk_reserve.released():
@@ -77,9 +81,15 @@ class DatabaseFile:
 
                 self._files = OpenFiles(path, file, self.writer)
                 self._checkpoint_pages: int = self.writer.pragma("wal_autocheckpoint")
+                self._max_wal_bytes: int = self.writer.pragma("journal_size_limit")
+
+                connection = stack.enter_context(closing(apsw.Connection(str(real_path), apsw.SQLITE_OPEN_READWRITE)))
+                shm = after_connections.enter_context(Path(f"{real_path}-shm").open("r+b"))
+                self._checkpointer = Checkpointer(self.writer, connection, file, shm.fileno())
 
             stack.callback(self._skip_unsafe_checkpoint)
             stack.callback(self.truncate_wal)
+            stack.callback(self._checkpointer.close)
             # Opening has succeeded, so keep everything open. Closing runs the steps of the stack in reverse order.
             self._close = stack.pop_all().close
 
@@ -96,14 +106,16 @@ class DatabaseFile:
             ReadOnlyError: a file was removed, replaced or truncated, so a restart would lose the write.
         """
         try:
-            self._files.check()
+            self._files.check(is_copying=self._checkpointer.is_active)
         except ReadOnlyError:
+            self._checkpointer.interrupt()
             # This process can still read a removed WAL through its open descriptor, but SIGKILL would lose the writes
             # in it. So copy them into the database file now.
             if self._files.is_wal_missing() and self._can_checkpoint():
                 self.writer.wal_checkpoint()
             raise
 
+        self._checkpointer.advance()
         self.writer.execute("BEGIN IMMEDIATE")
 
     def checkpoint_if_due(self) -> None:
@@ -114,18 +126,30 @@ class DatabaseFile:
         checkpoints, so an overdue checkpoint is repeated here to see the error.
         """
         if not (self.is_in_place() and self._can_checkpoint()):
+            self._checkpointer.interrupt()
             return
 
         problem = ""
         try:
+            # The first commit after a complete checkpoint truncates the WAL to this limit.
+            wal_bytes = _size(self._wal)
+            self.writer.pragma("journal_size_limit", max(wal_bytes - _WAL_STEP_BYTES, self._max_wal_bytes))
+
+            self._checkpointer.advance()
+            if self._checkpointer.is_active:
+                return
+
             # NOOP copies nothing. It returns the pages in the WAL, and how many of them are already copied.
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            is_due = self._has_old_writes() or pages >= self._checkpoint_pages
+            is_due = self._has_old_writes() or pages >= self._checkpoint_pages or wal_bytes > self._max_wal_bytes
             if is_due and copied_pages < pages:
                 pages, copied_pages = self._checkpoint()
+                self._checkpointer.take_over(pages - copied_pages)
             if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
                 self._checkpointed_changes = self._changes
                 self._checkpointed_at = time.monotonic()
+                if wal_bytes > self._max_wal_bytes:  # commit a page as it is, because no client may write for hours
+                    self.writer.pragma("user_version", self.writer.pragma("user_version"))
         except apsw.BusyError:  # another program is running a checkpoint
             return
         except apsw.Error as error:
@@ -175,7 +199,7 @@ class DatabaseFile:
     def _can_checkpoint(self) -> bool:
         """Return True if it is safe to move the WAL into the database file. Call this outside a transaction."""
         try:
-            self._files.check(may_lack_wal=True)
+            self._files.check(is_copying=self._checkpointer.is_active, may_lack_wal=True)
         except (ReadOnlyError, apsw.Error):
             return False
         return True

@@ -58,8 +58,10 @@ class OpenFiles:
         """Return True if the write-ahead log (WAL) was removed and not replaced."""
         return not Path(self._wal).exists()
 
-    def check(self, *, may_lack_wal: bool = False) -> None:
+    def check(self, *, is_copying: bool, may_lack_wal: bool = False) -> None:
         """Check that no other program has changed the files. Call this outside a transaction.
+
+        `is_copying` says that another thread may have run a checkpoint since the last check.
 
         Raises:
             ReadOnlyError: a file was removed, replaced or truncated, or a backup was copied over the database.
@@ -81,6 +83,10 @@ class OpenFiles:
         if database.st_size < self._file_bytes or is_backup(self._file):
             raise read_only("not-applied")(_FILE_LOST)
         self._file_bytes = database.st_size
+
+        # The next page of that checkpoint extends a truncated file again, but leaves zeros in place of the header.
+        if is_copying and os.pread(self._file, 1, _WRITE_VERSION_OFFSET) == b"\0":
+            raise read_only("not-applied")(_FILE_LOST)
 
     def _expected_wal_bytes(self) -> int:
         frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)

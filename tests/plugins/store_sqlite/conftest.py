@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import apsw
 import pytest
 
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
+from tests.plugins.store_sqlite.disk import Disk
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     """Return the path of the database."""
     return tmp_path / "kv.db"
+
+
+@pytest.fixture
+def disk(path: Path) -> Iterator[Disk]:
+    """Put the database on a simulated disk."""
+    disk = Disk(path)
+    yield disk
+    disk.unregister()
+    apsw.set_default_vfs("unix")
 
 
 @pytest.fixture

@@ -5,11 +5,9 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import apsw
 import pytest
@@ -22,79 +20,7 @@ from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client, put
-
-SECTOR_BYTES = 512
-
-
-class Disk(apsw.VFS):
-    """Knows which bytes of a database and its log have been flushed.
-
-    `before` is called with "write" or "flush" and the name of the file. It may raise `apsw.IOError`.
-    """
-
-    def __init__(self, path: Path) -> None:
-        super().__init__("simulated", "unix", makedefault=True)
-        self.flushed = {str(path): bytearray(), f"{path}-wal": bytearray()}
-        self.pending: dict[str, list[tuple[int, bytes | None]]] = {name: [] for name in self.flushed}  # None truncates
-        self.before: Callable[[str, str], None] = lambda *_: None
-
-    def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:  # noqa: N802 - SQLite's name
-        """Open a file. Only the database and its log are simulated."""
-        filename = name.filename() if isinstance(name, apsw.URIFilename) else name
-        return File(self, filename, name, flags) if filename in self.flushed else apsw.VFSFile("unix", name, flags)
-
-    def read(self, name: str, survives: Callable[[], bool]) -> bytearray:
-        """Return a file after a power loss. `survives` decides for each sector that has not been flushed."""
-        content = self.flushed[name].copy()
-        for offset, data in self.pending[name]:
-            if survives():
-                content.extend(bytes(max(0, offset - len(content))))
-                if data is None:
-                    del content[offset:]
-                else:
-                    content[offset : offset + len(data)] = data
-        return content
-
-
-class File(apsw.VFSFile):
-    """A real file that also reports its changes to a `Disk`."""
-
-    def __init__(self, disk: Disk, filename: str, name: Any, flags: list[int]) -> None:
-        super().__init__("unix", name, flags)
-        self._disk, self._name = disk, filename
-
-    def xWrite(self, data: Any, offset: int) -> None:  # noqa: N802 - SQLite's name
-        """Write, and note each sector."""
-        self._disk.before("write", self._name)
-        super().xWrite(data, offset)
-        rest = bytes(data)
-        while rest:
-            size = SECTOR_BYTES - offset % SECTOR_BYTES
-            self._disk.pending[self._name].append((offset, rest[:size]))
-            offset, rest = offset + size, rest[size:]
-
-    def xTruncate(self, newsize: int) -> None:  # noqa: N802 - SQLite's name
-        """Truncate, and note the new size."""
-        super().xTruncate(newsize)
-        self._disk.pending[self._name].append((newsize, None))
-
-    def xSync(self, flags: int) -> None:  # noqa: N802 - SQLite's name
-        """Flush. As in Linux, the writes before a failed flush never reach the disk, though they can still be read."""
-        try:
-            self._disk.before("flush", self._name)
-            self._disk.flushed[self._name] = self._disk.read(self._name, lambda: True)
-        finally:
-            self._disk.pending[self._name] = []
-
-
-@pytest.fixture
-def disk(path: Path) -> Iterator[Disk]:
-    """Put the database on a simulated disk."""
-    disk = Disk(path)
-    yield disk
-    disk.unregister()
-    apsw.set_default_vfs("unix")
-
+from tests.plugins.store_sqlite.disk import Disk
 
 # If a VFS raises several errors during one call, the driver reports all but the first as unraisable.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

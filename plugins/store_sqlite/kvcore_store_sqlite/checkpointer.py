@@ -1,0 +1,106 @@
+"""Runs the checkpoints after a long reader in a thread of their own, so that they stall no write.
+
+A reader, such as a backup, holds back all checkpoints. When the reader ends, the next commit would copy all that was
+written meanwhile from the write-ahead log (WAL) into the database file, and flush that file. For 1 GB, all writes would
+wait for several seconds.
+
+So a second connection takes over the checkpoints, and copies in *rounds*. Each round copies what was written during the
+previous round, so the rounds get shorter. Then the writer gets the checkpoints back, because SQLite reuses the WAL only
+after a checkpoint that no commit has overlapped. See https://www.sqlite.org/wal.html#concurrency.
+"""
+
+import logging
+import os
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Final
+
+import apsw
+
+logger = logging.getLogger(__name__)
+
+_READER_POLL_S: Final = 0.25
+_BACKFILL_COUNT_OFFSET: Final = 96
+"""Where the -shm file counts the pages that are already copied: https://www.sqlite.org/walformat.html."""
+
+
+class Checkpointer:
+    """Runs the checkpoints of `writer` on `connection`. `file` and `shm` are descriptors of the database's files.
+
+    Call `take_over` and `advance` outside a transaction, and only after a check that no file was replaced or truncated.
+    """
+
+    def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, shm: int) -> None:
+        self._writer = writer
+        self._connection = connection
+        self._file = file
+        self._shm = shm
+        self._max_pages: int = writer.pragma("wal_autocheckpoint")
+        self._thread = ThreadPoolExecutor(1, "kvcore-checkpoint")
+        self._round: Future[bool] | None = None
+        self._round_pages = 0
+
+        connection.pragma("checkpoint_fullfsync", writer.pragma("checkpoint_fullfsync"))
+        connection.pragma("schema_version")  # SQLite opens the WAL at the first read
+
+    @property
+    def is_active(self) -> bool:
+        """True from `take_over` until `advance` gives the checkpoints back to the writer."""
+        return self._round is not None
+
+    def take_over(self, waiting_pages: int) -> None:
+        """Start a round if more pages wait in the WAL than a commit normally copies."""
+        if waiting_pages > self._max_pages:
+            self._round = self._thread.submit(self._copy)
+            self._round_pages = waiting_pages
+            self._writer.wal_autocheckpoint(0)
+
+    def advance(self) -> None:
+        """If a round has ended, start the next round, or give the checkpoints back to the writer."""
+        if self._round is None or not self._round.done():
+            return
+
+        was_held_back = self._round.result()
+        self._round = None
+        self._writer.wal_autocheckpoint(self._max_pages)
+
+        # If the rounds fail, or do not gain on the writes, only the writer can keep the WAL from growing for ever.
+        pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        if was_held_back or pages - copied_pages < self._round_pages:
+            self.take_over(pages - copied_pages)
+
+    def interrupt(self) -> None:
+        """Make a running round stop before its next page. A later checkpoint copies its pages again."""
+        if self.is_active:
+            self._connection.interrupt()
+
+    def close(self) -> None:
+        """Stop a running round, and wait for the thread."""
+        self.interrupt()
+        self._thread.shutdown()
+
+    def _copy(self) -> bool:
+        """Run a round. Return True if a reader, another checkpoint or `interrupt` has held it back."""
+        try:
+            pages, copied_pages = self._connection.wal_checkpoint()
+            self._flush()
+            is_held_back = pages - copied_pages > self._max_pages
+        except (apsw.BusyError, apsw.InterruptError):
+            is_held_back = True
+        except (apsw.Error, OSError) as error:
+            logger.warning("a checkpoint beside the writes has failed, so the next commit repeats it: %s", error)
+            return False
+
+        if is_held_back:
+            time.sleep(_READER_POLL_S)
+        return is_held_back
+
+    def _flush(self) -> None:
+        """Flush the database file. If a commit has overlapped the round, SQLite leaves that to the writer."""
+        try:
+            os.fsync(self._file)
+        except OSError:
+            # The system may now drop the copied pages, but SQLite has counted them as safe, and would reuse their place
+            # in the WAL. Reset that count, so that the next checkpoint copies all pages again.
+            os.pwrite(self._shm, bytes(4), _BACKFILL_COUNT_OFFSET)
+            raise

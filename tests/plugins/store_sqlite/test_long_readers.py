@@ -1,0 +1,266 @@
+"""The checkpoints after a long reader, such as a backup, and what must hold while they run."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+
+import apsw
+import pytest
+
+from kvcore.errors import ReadOnlyError, UnavailableError
+from kvcore.model import ZERO, Entry, Mutation, version_at
+from kvcore.testing import eventually
+from kvcore_store_sqlite import SqliteSettings, database
+from kvcore_store_sqlite.store import SqliteStore, open_sqlite
+from tests.plugins.store_sqlite.disk import Disk
+
+# If a VFS raises several errors during one call, the driver reports all but the first as unraisable.
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+
+MIB = 1 << 20
+LARGE = Entry(version_at(1), Random(0).randbytes(17 * MIB))
+"""More than the 16 MiB that a commit normally copies."""
+
+
+def is_checkpointer() -> bool:
+    """Return True in the thread that runs checkpoints beside the writer."""
+    return threading.current_thread().name.startswith("kvcore-checkpoint")
+
+
+async def write_during_a_read(store: SqliteStore, path: Path, count: int = 1) -> apsw.Connection:
+    """Begin to read, write large values, and let the store notice that. Return the reader."""
+    reader = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
+    reader.execute("BEGIN; SELECT * FROM kvcore_store").fetchall()
+
+    await store.apply([Mutation(f"large/{number}", LARGE) for number in range(count)])
+    await store.purge(ZERO, 1)
+    return reader
+
+
+async def purge_until(store: SqliteStore, condition: Callable[[], object], what: str) -> None:
+    """Do the store's periodic work, as a node does, until the condition holds."""
+
+    async def holds() -> bool:
+        await store.purge(ZERO, 1)
+        return bool(condition())
+
+    await eventually(holds, what=what, timeout_s=30)
+
+
+def count_waiting_pages(path: Path) -> int:
+    """Return how many pages of the WAL are not yet in the database file."""
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.pragma("schema_version")
+        pages, copied_pages = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+    return pages - copied_pages
+
+
+class Copying:
+    """A store whose checkpoint after a reader pauses at its hundredth page, until `resume` is set.
+
+    Attributes:
+        pages: How many pages were written to the database file, by whether the checkpoint's own thread wrote them.
+        error: What each further write to the database file raises.
+    """
+
+    def __init__(self, store: SqliteStore, path: Path) -> None:
+        self.store = store
+        self.pages = Counter[bool]()
+        self.error: type[Exception] | None = None
+        self.paused = threading.Event()
+        self.resume = threading.Event()
+        self._path = path
+
+    def before(self, action: str, name: str) -> None:
+        """Count, pause or fail a write: see `Disk.before`."""
+        if (action, name) != ("write", str(self._path)):
+            return
+
+        self.pages[is_checkpointer()] += 1
+        if is_checkpointer() and self.pages[True] == 100:
+            self.paused.set()
+            self.resume.wait()
+        if self.error:
+            raise self.error
+
+
+@pytest.fixture
+async def copying(disk: Disk, path: Path) -> AsyncIterator[Copying]:
+    """Yield a store in the middle of the checkpoint after a reader."""
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        copying = Copying(store, path)
+        reader = await write_during_a_read(store, path)
+        disk.before = copying.before
+        reader.close()
+
+        try:
+            await purge_until(store, copying.paused.is_set, "the checkpoint has begun in its own thread")
+            yield copying
+        finally:
+            copying.resume.set()
+
+
+async def test_writes_go_on_while_the_wal_is_copied_and_flushed(
+    copying: Copying, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The writer is left with only the few pages that it has written meanwhile."""
+    flushed = []
+    monkeypatch.setattr(os, "fsync", lambda file: flushed.append((is_checkpointer(), os.fstat(file).st_ino)))
+
+    await copying.store.apply([Mutation("small", Entry(version_at(2), b"1"))])
+    copying.resume.set()
+    await purge_until(copying.store, lambda: not count_waiting_pages(path), "all pages are copied")
+
+    assert (True, path.stat().st_ino) in flushed
+    assert copying.pages[False] < 20
+
+
+async def test_commits_get_the_checkpoints_back_without_a_purge(copying: Copying, path: Path) -> None:
+    """Under heavy writes, the second until the next purge would leave the writer too much to copy."""
+    copying.resume.set()
+    versions = map(version_at, range(2, 1 << 30))
+
+    async def has_caught_up() -> bool:
+        await copying.store.apply([Mutation("small", Entry(next(versions), b"1"))])
+        return copying.pages[False] > 0
+
+    await eventually(has_caught_up, what="a commit has run a checkpoint", timeout_s=30)
+
+
+async def test_without_a_reader_only_the_writer_runs_checkpoints(store: SqliteStore, path: Path) -> None:
+    """That holds even for a commit that is larger than the limit of the WAL."""
+    threads = set(threading.enumerate())
+
+    await store.apply([Mutation("large", LARGE)])
+    assert count_waiting_pages(path) == 0
+    await store.purge(ZERO, 1)
+
+    assert set(threading.enumerate()) <= threads
+
+
+async def test_the_wal_shrinks_in_steps(store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That needs no write of a client."""
+    monkeypatch.setattr(database, "_WAL_STEP_BYTES", 8 * MIB)
+    wal = Path(f"{path}-wal")
+    (await write_during_a_read(store, path, count=5)).close()
+
+    async def has_shrunk() -> bool:
+        size_bytes = wal.stat().st_size
+        await store.purge(ZERO, 1)
+        assert size_bytes - wal.stat().st_size <= 8 * MIB
+        return wal.stat().st_size == 64 * MIB
+
+    await eventually(has_shrunk, what="the WAL has its usual size", timeout_s=30)
+
+
+@pytest.mark.parametrize("share", [0, 0.5, 1], ids=["power cut", "power cut with torn pages", "kill"])
+async def test_a_crash_during_the_copy_loses_no_write(copying: Copying, disk: Disk, path: Path, share: float) -> None:
+    """`share` is the part of the sectors without a flush that reach the disk."""
+    small = Entry(version_at(2), b"1")
+    await copying.store.apply([Mutation("small", small)])
+
+    folder = path.with_name("after")
+    folder.mkdir()
+    random = Random(0)
+    for name in disk.flushed:
+        (folder / Path(name).name).write_bytes(disk.read(name, lambda: random.random() < share))
+
+    async with open_sqlite(SqliteSettings(path=str(folder / path.name))) as store:
+        assert await store.get(["small"]) == [small]
+        assert await store.get(["large/0"]) == [LARGE]
+
+
+@pytest.mark.parametrize(("error", "reason"), [(apsw.IOError, "returned an error"), (apsw.FullError, "is full")])
+async def test_a_failing_copy_is_reported(copying: Copying, error: type[Exception], reason: str) -> None:
+    """The warning ends when the disk works again."""
+    store = copying.store
+    copying.error = error
+    copying.resume.set()
+
+    async def has_warning() -> bool:
+        with suppress(UnavailableError):
+            await store.purge(ZERO, 1)
+        return any("checkpoints fail" in warning and reason in warning for warning in store.warnings())
+
+    await eventually(has_warning, what="the store warns", timeout_s=30)
+
+    copying.error = None
+    await purge_until(store, lambda: not store.warnings(), "the warning has ended")
+    assert await store.get(["large/0"]) == [LARGE]
+
+
+async def test_pages_are_copied_again_after_a_failed_flush(
+    copying: Copying, path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Linux may drop the pages of a failed flush, although SQLite has counted them as copied."""
+
+    def lose_pages(file: int) -> None:
+        os.pwrite(file, bytes(MIB), MIB)
+        raise OSError(errno.EIO, "Input/output error")
+
+    await copying.store.apply([Mutation("small", Entry(version_at(2), b"1"))])
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", lose_pages)
+        copying.resume.set()
+        await purge_until(copying.store, lambda: "Input/output error" in caplog.text, "the failure is logged")
+    await copying.store.aclose()
+
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        assert await store.get(["large/0"]) == [LARGE]
+
+
+@pytest.mark.parametrize("noticed_by", ["write", "purge"])
+async def test_the_copy_stops_when_the_file_is_truncated(copying: Copying, path: Path, noticed_by: str) -> None:
+    """Only the page that is on its way reaches the file."""
+    store = copying.store
+    os.truncate(path, 0)
+
+    with pytest.raises(ReadOnlyError):
+        await (store.apply([Mutation("small", LARGE)]) if noticed_by == "write" else store.purge(ZERO, 1))
+    copying.resume.set()
+    await store.aclose()
+
+    assert copying.pages.total() == 100
+
+
+@pytest.mark.parametrize("change", ["truncate", "replace"])
+async def test_no_copy_begins_after_the_file_was_changed(store: SqliteStore, path: Path, change: str) -> None:
+    """The file changes while the reader still holds back the checkpoints."""
+    with closing(await write_during_a_read(store, path)):
+        if change == "replace":
+            path.unlink()
+        path.write_bytes(b"")
+
+        with pytest.raises(ReadOnlyError):
+            await store.purge(ZERO, 1)
+    await store.aclose()
+
+    assert path.read_bytes() == b""
+
+
+async def test_the_lock_stays_and_closing_leaves_no_wal(copying: Copying, path: Path) -> None:
+    """The store is closed in the middle of the copy."""
+    program = "import sys, pathlib, kvcore_store_sqlite.database as d; d.DatabaseFile(pathlib.Path(sys.argv[1]))"
+    other = await asyncio.to_thread(
+        subprocess.run, [sys.executable, "-c", program, path], capture_output=True, text=True, check=False
+    )
+    assert "InUseError" in other.stderr
+
+    closed = asyncio.create_task(copying.store.aclose())
+    await asyncio.sleep(0)
+    copying.resume.set()
+    await closed
+
+    assert not Path(f"{path}-wal").exists()
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        assert await store.get(["large/0"]) == [LARGE]
