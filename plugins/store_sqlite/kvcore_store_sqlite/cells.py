@@ -9,6 +9,7 @@ The terms and offsets are those of https://www.sqlite.org/fileformat2.html.
 """
 
 import struct
+from collections.abc import Container
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -69,14 +70,20 @@ class TreePage:
         if not self.has_valid_type:
             return [], False
 
-        # The content area agrees with the offsets. The number of cells is not needed, so it may be damaged.
+        # The page is intact: the cells at the offsets fill the content area. Look nowhere else for a cell, because
+        # the old bytes in a fragment can look like the start of a cell.
+        offsets = self._read_offsets(self._cell_count)
+        cells = self._scan_area(self._area_start, cell_starts=set(offsets))
+        if cells is not None and len(cells) == self._cell_count:
+            return cells, True
+
+        # The content area agrees with the offsets, so only the number of cells is damaged.
         cells = self._scan_area(self._area_start)
         if cells is not None and [cell.start for cell in cells] == sorted(self._read_offsets(len(cells))):
             return cells, True
 
         # The content area agrees with the number of cells, so either its start or some offsets are damaged. Try the
         # lower start first, because the higher start may lie within a value.
-        offsets = self._read_offsets(self._cell_count)
         for start in sorted((self._area_start, min(offsets, default=self._area_start))):
             cells = self._scan_area(start)
             if cells and len(cells) == self._cell_count:
@@ -107,7 +114,7 @@ class TreePage:
         count = min(count, (PAGE_BYTES - start) // 2)
         return struct.unpack_from(f">{count}H", self._content, start)
 
-    def _scan_area(self, offset: int) -> list[Cell] | None:
+    def _scan_area(self, offset: int, cell_starts: Container[int] = range(PAGE_BYTES)) -> list[Cell] | None:
         """Return the cells from `offset` on, or None unless cells, freeblocks and fragments fill the page exactly."""
         cells = []
         freeblock = self._first_freeblock
@@ -117,7 +124,7 @@ class TreePage:
             if offset == freeblock and offset + 4 <= PAGE_BYTES:
                 freeblock, free_bytes = struct.unpack_from(">HH", self._content, offset)
                 offset += max(free_bytes, 1)
-            elif cell := self.parse_cell(offset):
+            elif offset in cell_starts and (cell := self.parse_cell(offset)):
                 cells.append(cell)
                 offset = cell.end
             else:
