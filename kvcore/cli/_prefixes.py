@@ -24,6 +24,7 @@ from kvcore.errors import (
     RequestError,
 )
 from kvcore.system.environment import LOCAL_URL
+from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount
@@ -103,6 +104,7 @@ def delete_prefix(
     url_option = "" if url == LOCAL_URL else f" --url {shlex.quote(url)}"
     has_progress_bar = sys.stderr.isatty()
     is_announced = False
+    deleted = 0
 
     def announce(so_far: DeletedCount) -> None:
         """Print the id as soon as it is known, because a process that is killed prints nothing later."""
@@ -114,14 +116,22 @@ def delete_prefix(
             is_announced = True
 
     def report(so_far: DeletedCount) -> None:
+        nonlocal deleted
+        deleted = so_far.deleted
         announce(so_far)
         update_progress(so_far.deleted)
 
     try:
-        with progress_bar("keys deleted") as update_progress:
+        with (
+            signal_handler("SIGTERM", lambda number: sys.exit(128 + number)),  # the default would print no count
+            progress_bar("keys deleted") as update_progress,
+        ):
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
-    except (KeyboardInterrupt, KvcoreError) as error:
-        # Ctrl-C has no outcome, so it counts as "unknown".
+    except (KeyboardInterrupt, SystemExit, KvcoreError) as error:
+        if deleted:
+            print_message(f"the deletion has stopped early: at least {deleted:,} keys were deleted")
+
+        # A signal has no outcome, so it counts as "unknown".
         may_have_deleted = getattr(error, "outcome", "unknown") == "unknown"
         if undo and may_have_deleted and not is_announced:
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,7 +14,7 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.cli import _options
 from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
-from kvcore.errors import ConditionFailedError, HistoryFullError, NotInHistoryError, UnavailableError
+from kvcore.errors import ConditionFailedError, ForbiddenError, HistoryFullError, NotInHistoryError, UnavailableError
 from kvcore.http.problems import problem_response
 from tests.support.kvctl import kvctl
 
@@ -125,13 +126,39 @@ def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, m
     fail_once(monkeypatch, "/keys", KeyboardInterrupt(), skip=1)
     result = kvctl("delete", "--prefix", key, "--yes")
     assert result.exit_code == 130
-    command = [*result.stderr.partition("deletion: kvctl ")[2].split(), "--yes"]
+    command = [*result.stderr.partition("deletion: kvctl ")[2].splitlines()[0].split(), "--yes"]
     fail_once(monkeypatch, "/undo", KeyboardInterrupt())
     assert kvctl(*command).exit_code == 130
     assert kvctl(*command).exit_code == 0
     assert read(client, key) == values
     fail_once(monkeypatch, "/keys", KeyboardInterrupt())
     assert "`kvctl undo" in kvctl("delete", "--prefix", f"{key}000", "--yes").stderr
+
+
+@pytest.mark.parametrize("options", [(), ("--no-undo",)])
+@pytest.mark.parametrize("cause", ["Ctrl-C", "SIGTERM", "refusal"])
+def test_a_deletion_that_stops_early_says_how_far_it_has_come(
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch, cause: str, options: tuple[str, ...]
+) -> None:
+    """The count is that of the first page, because the second request does not reach the node."""
+    client.put_many({f"{key}/{number:04}": number for number in range(1100)})
+    send = Urllib3Transport.send
+
+    def stop_at_second_page(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+        if call.is_write and "cursor=" in call.target:
+            if cause == "refusal":
+                raise ForbiddenError("the token was revoked")
+            if cause == "Ctrl-C":
+                raise KeyboardInterrupt
+            signal.raise_signal(signal.SIGTERM)
+        return send(self, call, *arguments)
+
+    monkeypatch.setattr(Urllib3Transport, "send", stop_at_second_page)
+    result = kvctl("delete", "--prefix", f"{key}/", "--yes", *options)
+
+    assert result.exit_code != 0
+    assert "at least 1,000 keys were deleted" in result.stderr
+    assert len(list(client.keys(f"{key}/"))) == 100
 
 
 def test_a_lost_response_starts_no_second_deletion(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:

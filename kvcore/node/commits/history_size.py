@@ -110,8 +110,8 @@ class HistorySize:
         free_bytes = self._free_deletion_bytes()
         if size_bytes > free_bytes:
             raise HistoryFullError(
-                f"the keys need {size_bytes} bytes for an undo, but earlier deletions and versions leave only"
-                f" {max(0, free_bytes)} until they expire or are erased (history.max_bytes)"
+                f"the remaining keys need at least {size_bytes} bytes for an undo, but the history has room for only"
+                f" {max(0, free_bytes)} more (history.max_bytes), until a part of it expires or is erased"
             )
 
     @asynccontextmanager

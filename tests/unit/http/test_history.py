@@ -574,6 +574,7 @@ class TestLimits:
             stopped = await api.send("DELETE", "/keys", prefix="", cursor=first["cursor"])
             assert problem(stopped)[1] == "history-full"
             assert stopped.json()["outcome"] == "unknown"
+            assert "earlier" not in stopped.text  # this deletion has filled the history itself
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
 
