@@ -370,3 +370,16 @@ def test_a_dry_run_of_an_import_ends_as_the_import_does(
     expected = {name: 0 if name in allowed else 1 for name in (*auth_node.tokens, "unknown")}
     assert find_exit_codes("--dry-run") == expected
     assert find_exit_codes() == expected
+
+
+@pytest.mark.parametrize("name", ["reader", "a-reader", "admin", "a-both"])
+def test_a_dry_run_copies_no_entries_if_the_token_may_not_write(auth_node: AuthNode, tmp_path: Path, name: str) -> None:
+    """It blames the token instead. A token that may write other keys gets the list of its refused entries."""
+    file = tmp_path / "backup.jsonl"
+    file.write_text('{"key": "b/1", "value": 1}\n')
+
+    result = kvctl("import", file, "--dry-run", KVCORE_URL=auth_node.node.url, KVCORE_TOKEN=auth_node.tokens[name])
+
+    assert result.exit_code == 1
+    assert ("the token does not allow this" in result.stderr) == (name not in WRITE_A)
+    assert Path(f"{file}.dry-run.failed.jsonl").exists() == (name in WRITE_A)

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 
-from kvcore.backends.authenticator import Grant
+from kvcore.backends.authenticator import SYSTEM_PREFIX, Grant
 from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Result
 from kvcore.errors import KvcoreError
@@ -30,6 +30,10 @@ class DryRunWriter:
         """Check items and return the result of each. Raises ForbiddenError if the node would refuse them all."""
         if items and self._keep_versions:
             self._grant.check("admin", "")
+        elif items:
+            # If the token may write no key at all, the entries are not to blame. So try its least protected prefix.
+            prefix = min(self._grant.prefixes, key=lambda each: each.startswith(SYSTEM_PREFIX), default="")
+            self._grant.check("write", prefix)
 
         return [self._check_item(item) for item in items]
 

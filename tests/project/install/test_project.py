@@ -45,6 +45,18 @@ def test_the_extra_otel_names_requests() -> None:
     assert "requests" in {Requirement(line).name for line in PROJECT["project"]["optional-dependencies"]["otel"]}
 
 
+def test_only_the_extra_encryption_needs_a_recent_cryptography() -> None:
+    """An application that embeds a node may have pyOpenSSL 25.0, which needs a version below 45."""
+    floors = {
+        extra: str(requirement.specifier)
+        for extra, lines in PROJECT["project"]["optional-dependencies"].items()
+        for requirement in map(Requirement, lines)
+        if requirement.name == "cryptography"
+    }
+
+    assert floors == {"server": ">=42", "encryption": ">=45"}
+
+
 @pytest.mark.parametrize("name", ["aio-pika", "aiormq", "litestar", "psycopg", "redis", "uvicorn"])
 def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
     """Patch releases are allowed, and the next minor version is not. The extra for imports needs no cap."""

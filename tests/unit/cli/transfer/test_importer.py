@@ -15,14 +15,14 @@ import httpx
 import msgspec
 import pytest
 
-from kvcore.backends.authenticator import UNRESTRICTED
+from kvcore.backends.authenticator import UNRESTRICTED, Grant, Scope
 from kvcore.cli.transfer import importer, request_size
 from kvcore.cli.transfer.dry_run import DryRunWriter
 from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
 from kvcore.cli.transfer.reader import Source
 from kvcore.client import Limits
-from kvcore.errors import RequestError, SettingsError, UnavailableError
+from kvcore.errors import ForbiddenError, RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
 from kvcore.system.page_size import PageSize
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
@@ -301,6 +301,36 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
     results = DryRunWriter(limits, UNRESTRICTED, keep_versions=True, now_s=NOW.timestamp)([good, *bad])
     assert results[0] == "written"
     assert all(isinstance(result, RequestError) for result in results[1:]), results
+
+
+@pytest.mark.parametrize(
+    ("scopes", "prefixes", "may_write"),
+    [
+        ((), ("",), False),
+        (("read",), ("",), False),
+        (("read",), ("a/",), False),
+        (("admin",), ("",), False),
+        (("write",), (), False),
+        (("write",), ("kvcore/a/",), False),
+        (("write",), ("a/",), True),
+        (("write",), ("kvcore/a/", "shop/"), True),
+        (("write", "admin"), ("kvcore/a/",), True),
+    ],
+)
+def test_a_dry_run_blames_entries_only_if_the_token_may_write_some_key(
+    scopes: tuple[Scope, ...], prefixes: tuple[str, ...], may_write: bool
+) -> None:
+    """Otherwise it stops. Like the import, it needs no permission while there is nothing to write."""
+    limits = Limits(max_key_bytes=10, max_value_bytes=100)
+    check = DryRunWriter(limits, Grant("job", frozenset(scopes), prefixes), keep_versions=False)
+    items = [ImportItem("other", b"1", JSON)]
+
+    assert check([]) == []
+    if may_write:
+        assert [type(result) for result in check(items)] == [ForbiddenError]
+    else:
+        with pytest.raises(ForbiddenError):
+            check(items)
 
 
 @pytest.fixture
