@@ -42,12 +42,11 @@ async def watch_expiry(resolved: ResolvedSettings, metrics: Metrics, authenticat
 
 
 def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -> Iterator[str]:
-    """Yield a warning for each certificate near or past its end. Log unreadable files once, by adding them to a set."""
+    """Yield one warning for each file with an expiring certificate. Log unreadable files once, with the given set."""
     now = to_datetime(now_ms())
     tables = [resolved.settings.http, resolved.authentication, resolved.tracing]
     for table in (*tables, *resolved.backends.values(), *resolved.plugins.values()):
-        # A chain fails when any certificate expires. Among authorities, a successor can outlast the old authority.
-        for setting, choose in (("tls_cert_file", min), ("tls_ca_file", max), ("tls_client_ca_file", max)):
+        for setting in ("tls_cert_file", "tls_ca_file", "tls_client_ca_file"):
             file = str(getattr(table, setting, None) or "")
             if not os.path.exists(file):  # noqa: PTH110 - unlike `Path`, this is False for ""
                 continue
@@ -55,7 +54,7 @@ def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -
             try:
                 if not Path(file).is_file():  # a pipe can be read only once, and another read would wait forever
                     raise OSError("it is not a regular file")
-                end, begin = choose(_parse_dates(Path(file).read_bytes()))
+                dates = sorted(_parse_dates(Path(file).read_bytes()))
             except Exception as error:  # noqa: BLE001 - the errors of the parser vary, and can quote a key
                 reason = error if isinstance(error, OSError | ImportError) else "`cryptography` cannot parse the file"
                 if file not in unreadable_files:
@@ -63,9 +62,12 @@ def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -
                     logger.warning("cannot read the dates in %s, so watch them yourself: %s", file, reason)
                 continue
 
-            # A tool such as Vault Agent may renew a certificate only when a tenth of its lifetime is left.
-            if end - now < min((end - begin) / 12, _MAX_CERTIFICATE_NOTICE):
-                yield f"the certificate in {file} {'expires' if now < end else 'expired'} at {end.isoformat()}"
+            # A chain fails when any certificate expires. Among authorities, a successor can outlast the old authority.
+            for end, begin in dates if setting == "tls_cert_file" else dates[-1:]:
+                # Tools renew late: CloudNativePG renews a certificate of 90 days only when 7 days are left.
+                if end - now < min((end - begin) / 15, _MAX_CERTIFICATE_NOTICE):
+                    yield f"the certificate in {file} {'expires' if now < end else 'expired'} at {end.isoformat()}"
+                    break
 
 
 @lru_cache(maxsize=16)

@@ -75,24 +75,30 @@ async def watching(resolved: ResolvedSettings, authenticator: object = None) -> 
 @pytest.mark.parametrize(
     ("setting", "lifetimes", "verb"),
     [
-        ("tls_cert_file", [(366, 31)], None),
-        ("tls_cert_file", [(368, 29)], "expires"),
-        ("tls_cert_file", [(82, 8)], None),
-        ("tls_cert_file", [(83, 7)], "expires"),
+        ("tls_cert_file", [(3000, 31)], None),
+        ("tls_cert_file", [(3000, 29)], "expires"),
+        ("tls_cert_file", [(370, 27)], None),
+        ("tls_cert_file", [(371, 26)], "expires"),
+        ("tls_cert_file", [(83.9, 6.1)], None),
+        ("tls_cert_file", [(84.1, 5.9)], "expires"),
         ("tls_cert_file", [(0.9, 0.1)], None),
         ("tls_cert_file", [(0.95, 0.05)], "expires"),
         ("tls_cert_file", [(900, -500)], "expired"),
         ("tls_cert_file", [(1, 396), (3000, 5)], "expires"),
+        ("tls_cert_file", [(0.1, 0.9), (1820, 5)], "expires"),
+        ("tls_cert_file", [(0.1, 0.9), (25, 5)], None),
+        ("tls_cert_file", [(392, 5), (3000, -1)], "expired"),
+        ("tls_ca_file", [(83, 7)], None),
         ("tls_ca_file", [(3000, 5)], "expires"),
         ("tls_ca_file", [(3000, -5), (1, 3000), (3000, 5)], None),
         ("tls_client_ca_file", [(3000, -5), (3000, 5)], "expires"),
         ("tls_client_ca_file", [(3000, 5), (1, 3000)], None),
     ],
 )
-def test_the_last_twelfth_of_a_certificate_has_a_warning(
+def test_the_last_fifteenth_of_a_certificate_has_a_warning(
     tmp_path: Path, setting: str, lifetimes: list[tuple[float, float]], verb: str | None
 ) -> None:
-    """The notice is at most 30 days. A chain ends with its earliest certificate, and authorities with the latest."""
+    """The notice is at most 30 days. Each certificate of a chain counts, but only the latest of the authorities."""
     file = tmp_path / "file.crt"
     file.write_bytes(make_pem(*lifetimes))
     table = msgspec.defstruct("Table", [(setting, Path)])(file)
