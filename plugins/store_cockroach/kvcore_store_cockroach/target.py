@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pwd
 import re
 import socket
 import ssl
@@ -115,6 +116,10 @@ class Target(msgspec.Struct, frozen=True):
         _check_tls(settings, url_parameters, parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
 
+        # libpq gives up TLS if it may not look for its default certificate, but it ignores a file that does not exist.
+        if not parameters["sslcert"] and _is_default_certificate_forbidden():
+            parameters["sslcert"] = f"{os.devnull}/none"
+
         # Use the system's authorities if they are asked for, or if "verify-full" would otherwise have none.
         default_roots_file = Path(os.environ.get("HOME", "/"), ".postgresql/root.crt")
         has_roots = parameters["sslrootcert"] or os.access(default_roots_file, os.R_OK)
@@ -160,6 +165,18 @@ class Target(msgspec.Struct, frozen=True):
 def _has_default_hosts(settings: PgwireSettings) -> bool:
     defaults = type(settings)()
     return settings.hosts == defaults.hosts
+
+
+def _is_default_certificate_forbidden() -> bool:
+    """Return True if libpq would look for a client certificate in a home folder that this user may not enter."""
+    with suppress(KeyError, OSError):  # the user has no home folder, or no certificate there
+        home = os.environ.get("HOME") or pwd.getpwuid(os.geteuid()).pw_dir
+        try:
+            Path(home, ".postgresql/postgresql.crt").stat()
+        except PermissionError:
+            # libpq does not look there if PGSSLCERT or the service in PGSERVICE names a certificate.
+            return not any(option.val for option in Conninfo.get_defaults() if option.keyword == b"sslcert")
+    return False
 
 
 def _is_ip_address(name: str) -> bool:

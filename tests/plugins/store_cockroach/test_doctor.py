@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -26,6 +30,25 @@ from tests.support.fixtures import required
 pytestmark = pytest.mark.slow
 
 Execute = Callable[[str], Awaitable[None]]
+
+PRINT_TLS = """
+import asyncio, encodings.idna, json, os, sys
+from kvcore.system.secret import Secret
+from kvcore_store_cockroach import PostgresSettings
+from kvcore_store_cockroach.connection import connect
+
+async def main():
+    settings = PostgresSettings(url=Secret(sys.argv[1]), **json.loads(sys.argv[2]))
+    async with await connect(settings, sys.argv[3]) as connection:
+        cursor = await connection.execute("SELECT ssl, client_dn FROM pg_stat_ssl WHERE pid = pg_backend_pid()")
+        print(*await cursor.fetchone())
+
+with asyncio.Runner() as runner:
+    if os.geteuid() == 0:  # no folder is locked for root
+        os.setuid(os.stat(".").st_uid)
+    runner.run(main())
+"""
+"""A program that connects as the owner of its folder, and prints the server's view of TLS and the certificate."""
 
 
 async def problem(settings: CockroachSettings) -> Finding:
@@ -146,10 +169,11 @@ def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
     """Yield settings for a server with a certificate that the authority `ca` has signed."""
     with required(PostgresServer) as server:
         data = server.nodes[0].folder / "data"
-        for name in ("server.key", "server.crt"):
+        for name in ("server.key", "server.crt", "ca.crt"):
             shutil.copy(certificates / name, data / name)
             shutil.copystat(data / "PG_VERSION", data / name)
             shutil.chown(data / name, data.stat().st_uid, data.stat().st_gid)
+        server.execute("ALTER SYSTEM SET ssl_ca_file = 'ca.crt'")  # so the server asks for a client certificate
         server.execute("ALTER SYSTEM SET ssl = on")
         server.execute("SELECT pg_reload_conf()")
         yield CockroachSettings(
@@ -195,3 +219,60 @@ async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings,
             await store.ping()
         shutil.copy(tls_settings.tls_ca_file or "", trusted)
         assert await store.ping()
+
+
+@postgresql_only
+@local_only
+@pytest.mark.servers
+@pytest.mark.parametrize(
+    ("locked", "query", "settings", "variables", "has_certificate"),
+    [
+        ("home", "", {}, {}, False),
+        ("home", "sslmode=verify-full&sslrootcert=ca.crt", {}, {}, False),
+        ("home/.postgresql", "", {}, {}, False),
+        ("home", "", {"tls_cert_file": "client.crt", "tls_key_file": "client.key"}, {}, True),
+        ("home", "sslcert=client.crt&sslkey=client.key", {}, {}, True),
+        ("home", "", {}, {"PGSSLCERT": "client.crt", "PGSSLKEY": "client.key"}, True),
+        ("home", "", {}, {"PGSERVICE": "shop", "PGSERVICEFILE": "services"}, True),
+        (None, "", {}, {}, True),
+        (None, "", {}, {"HOME": "missing"}, False),
+        (None, "", {}, {"HOME": ""}, False),
+    ],
+)
+def test_a_locked_home_folder_counts_as_empty(
+    tls_settings: CockroachSettings,
+    certificates: Path,
+    tmp_path: Path,
+    *,
+    locked: str | None,
+    query: str,
+    settings: dict[str, str],
+    variables: dict[str, str],
+    has_certificate: bool,
+) -> None:
+    """The connection has TLS, and presents a client certificate from any source that the user may read."""
+    shutil.copytree(certificates, tmp_path, dirs_exist_ok=True)
+    (tmp_path / "client.key").chmod(0o600)
+    (tmp_path / "services").write_text("[shop]\nsslcert=client.crt\nsslkey=client.key\n")
+    (tmp_path / "home/.postgresql").mkdir(parents=True)
+    for suffix in ("crt", "key"):
+        shutil.copy(tmp_path / f"client.{suffix}", tmp_path / f"home/.postgresql/postgresql.{suffix}")
+
+    if os.geteuid() == 0:
+        for path in (tmp_path, *tmp_path.rglob("*")):
+            os.chown(path, 54321, -1)  # a user without an account
+    if locked:
+        (tmp_path / locked).chmod(0)
+
+    # All paths are relative, because the other user may not enter the parents of the temporary folder.
+    host = tls_settings.hosts[0]
+    url = f"postgres://{tls_settings.username}@{host}/{tls_settings.database}?{query}"
+    assert tls_settings.password
+    environment = os.environ | {"HOME": "home", "PGPASSWORD": tls_settings.password.reveal()} | variables
+    command = [sys.executable, "-c", PRINT_TLS, url, json.dumps(settings), host]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    if locked:
+        (tmp_path / locked).chmod(0o700)  # so that pytest can remove it
+
+    assert done.stdout.startswith("True "), done.stderr
+    assert ("CN=client" in done.stdout) == has_certificate

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import pwd
 import traceback
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -80,6 +84,36 @@ def test_a_url_without_a_host_and_with_hints_for_other_clients(query: str, monke
         "verify-full",
         "ca.pem",
     ]
+
+
+@pytest.mark.parametrize(
+    ("variable", "account_home", "is_replaced"),
+    [
+        ("/locked", "/open", True),
+        ("/open", "/locked", False),
+        ("", "/locked", True),
+        (None, "/locked", True),
+        (None, None, False),
+    ],
+)
+def test_the_home_folder_is_found_as_libpq_finds_it(
+    monkeypatch: pytest.MonkeyPatch, variable: str | None, account_home: str | None, is_replaced: bool
+) -> None:
+    """HOME comes before the account, which may not exist. Only a locked folder replaces the default certificate."""
+
+    def stat(path: Path, *, follow_symlinks: bool = True) -> os.stat_result:
+        if path.is_relative_to("/locked"):  # no real folder is locked for root
+            raise PermissionError
+        return os.stat(path, follow_symlinks=follow_symlinks)  # noqa: PTH116 - `Path.stat` is this function
+
+    accounts = {os.geteuid(): SimpleNamespace(pw_dir=account_home)} if account_home else {}
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", stat)
+        patch.setattr(pwd, "getpwuid", accounts.__getitem__)
+        patch.setattr(os, "environ", {} if variable is None else {"HOME": variable})
+        target = Target.from_settings(PostgresSettings())
+
+    assert bool(target.parameters["sslcert"]) == is_replaced
 
 
 @postgresql_only
