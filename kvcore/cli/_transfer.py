@@ -150,7 +150,8 @@ def import_keys(
         bool, typer.Option("--resume", help="Continue an interrupted import of the same file, if there is one.")
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check the token and all entries, but write nothing.")
+        bool,
+        typer.Option("--dry-run", help="Check the token and all entries, but skip plugins' checks and write nothing."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:

@@ -343,6 +343,16 @@ def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
         ("docs/use/transactions.md", "Locks are not fair"),
         ("plugins/auth_jwt/README.md", "`sub`"),
         ("CHANGELOG.md", "add `--ttl` with the remaining time"),
+        ("docs/deploy/capacity.md", "leave room on the disk for the write-ahead log"),
+        ("docs/deploy/capacity.md", "1 KB of memory for each folder"),
+        ("docs/deploy/nginx.md", "resolves that name only at its start and at a reload"),
+        ("docs/operate/troubleshooting.md", "run `VACUUM kvcore_entries`"),
+        ("docs/operate/troubleshooting.md", "`lc_messages`"),
+        ("docs/reference/cli.md", "plugins' checks"),
+        ("docs/use/changes.md", "After a mass expiry"),
+        ("docs/use/client.md", "use the same client for the watch and the read"),
+        ("docs/use/redis-clients.md", "even with `ASYNC`. If your client reaches its timeout"),
+        ("docs/use/transfer.md", "A dry run does not run the checks of plugins"),
     ],
 )
 def test_a_guide_names_a_step_that_is_easy_to_miss(name: str, fact: str) -> None:

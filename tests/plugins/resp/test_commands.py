@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import socket
 import tracemalloc
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,7 +29,10 @@ from kvcore.plugin import (
     version_ms,
     version_stamp,
 )
+from kvcore_resp.commands import COMMANDS
+from kvcore_resp.scripts import build_commands
 from tests.api.calls import metric
+from tests.plugins.resp.test_scripts import SCRIPT_COMMANDS
 from tests.plugins.resp.wire import MEGABYTE, Connect, Wire, Words, on_fake_store, pack, with_settings
 from tests.support.fakes import FakeStore
 
@@ -265,6 +270,21 @@ REVEALING_WRITES = (
     "SET a 1 GET,SET a 1 IFEQ 1,GETSET a 1,GETDEL a,GETEX a,INCR a,DECR a,INCRBY a 1,DECRBY a 1,DELEX a IFEQ 1,"
     "RENAME a shop:1,RENAME shop:1 a,RENAMENX a shop:1,RENAMENX shop:1 a,INCRBYFLOAT a 1"
 )
+
+
+def test_each_command_is_in_the_guide_and_in_a_test_of_grants() -> None:
+    """The guide's table has exactly the commands of the port, and the lists of grants have those that use keys."""
+    commands = {name.decode().upper(): command for name, command in (COMMANDS | build_commands()).items()}
+
+    guide = (Path(__file__).parents[3] / "docs/use/redis-clients.md").read_text(encoding="utf-8")
+    table = guide.partition("| for | commands |")[2].partition("\n\n")[0]
+    table_without_options = re.sub(r"\(.*?\)", "", table)
+    assert set(re.findall(r"`(\w+)`", table_without_options)) == set(commands)
+
+    tested = {line.split()[0] for lines in (READS, WRITES, REVEALING_WRITES) for line in lines.split(",")}
+    tested |= {words[0] for words in SCRIPT_COMMANDS}
+    using_keys = {name for name, command in commands.items() if command.kind is not None}
+    assert tested == using_keys - {"EXEC"}  # `EXEC` needs the grants of the commands that it runs
 
 
 def test_each_command_needs_its_grant(connect: Connect) -> None:

@@ -210,10 +210,13 @@ def test_script_loads_only_what_compiles_and_cannot_flush(redis: Wire, http: htt
     assert redis.pipeline(("MULTI",), ("SCRIPT", "FLUSH"), ("EXEC",))[-1].startswith("-EXECABORT")
 
 
+SCRIPT_COMMANDS = (("EVAL", "return 1", 0), ("EVALSHA", "0" * 40, 0), ("SCRIPT", "LOAD", "return 1"))
+
+
 def test_scripts_need_both_scopes_and_their_keys(connect: Connect, redis: Wire) -> None:
     """A token that may not run a script cannot leave it on the node either."""
     for client in (connect("reader"), connect("writer")):
-        for words in (("EVAL", "return 1", 0), ("EVALSHA", "0" * 40, 0), ("SCRIPT", "LOAD", "return 1")):
+        for words in SCRIPT_COMMANDS:
             assert client(*words).startswith("-NOPERM"), words
     assert redis("SCRIPT", "EXISTS", digest("return 1")) == [0]
 
@@ -226,7 +229,7 @@ def test_scripts_need_both_scopes_and_their_keys(connect: Connect, redis: Wire) 
 @with_settings(plugins={"resp": {"scripts": False}})
 def test_scripts_can_be_turned_off(redis: Wire, http: httpx.Client) -> None:
     """The commands are then unknown, and the rest of the plugin does not import lupa."""
-    for words in (("EVAL", "return 1", 0), ("EVALSHA", "0" * 40, 0), ("SCRIPT", "LOAD", "return 1")):
+    for words in SCRIPT_COMMANDS:
         assert redis(*words).startswith("-UNSUPPORTED unknown command"), words
     assert "plugins.resp.scripts" in redis("EVAL", "return 1", 0)
     assert b"eval" not in redis("COMMAND", "LIST")
