@@ -124,7 +124,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
 class Draft(Protocol):
     """The keys of a transaction, for `TransactionRequest.compute`.
 
-    A draft keeps each value that `get` has returned in memory, even after a write has replaced that value.
+    A draft keeps each value that it has read in memory until the draft ends, even if a write replaces that value.
 
     Attributes:
         now_ms: The time of the transaction, in milliseconds since 1970.

@@ -19,7 +19,6 @@ from kvcore.cli._output import AsJson, format_key, format_table, hint_at_pattern
 from kvcore.errors import (
     ForbiddenError,
     HistoryFullError,
-    KvcoreError,
     NotInHistoryError,
     RequestError,
 )
@@ -127,7 +126,7 @@ def delete_prefix(
             progress_bar("keys deleted") as update_progress,
         ):
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
-    except (KeyboardInterrupt, SystemExit, KvcoreError) as error:
+    except BaseException as error:
         if deleted:
             print_message(f"the deletion has stopped early: at least {deleted:,} keys were deleted")
 

@@ -156,7 +156,7 @@ def test_a_deletion_that_stops_early_says_how_far_it_has_come(
     monkeypatch.setattr(Urllib3Transport, "send", stop_at_second_page)
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", *options)
 
-    assert result.exit_code != 0
+    assert result.exit_code == {"Ctrl-C": 130, "SIGTERM": 143, "refusal": 1}[cause]
     assert "at least 1,000 keys were deleted" in result.stderr
     assert len(list(client.keys(f"{key}/"))) == 100
 

@@ -31,7 +31,7 @@ class DryRunWriter:
         if items and self._keep_versions:
             self._grant.check("admin", "")
         elif items:
-            # If the token may write no key at all, the entries are not to blame. So try its least protected prefix.
+            # If the token may write no key, the entries are not to blame. Try a prefix that needs no scope admin.
             prefix = min(self._grant.prefixes, key=lambda each: each.startswith(SYSTEM_PREFIX), default="")
             self._grant.check("write", prefix)
 

@@ -20,6 +20,7 @@ import apsw
 logger = logging.getLogger(__name__)
 
 _READER_POLL_S: Final = 0.25
+_WAL_STEP_BYTES: Final = 128 << 20
 _BACKFILL_COUNT_OFFSET: Final = 96
 """Where the -shm file counts the pages that are already copied: https://www.sqlite.org/walformat.html."""
 
@@ -27,7 +28,8 @@ _BACKFILL_COUNT_OFFSET: Final = 96
 class Checkpointer:
     """Runs the checkpoints of `writer` on `connection`. `file` and `shm` are descriptors of the database's files.
 
-    Call `take_over` and `advance` outside a transaction, and only after a check that no file was replaced or truncated.
+    A round checks no file itself. So call `take_over`, `advance` and `shrink_wal` only between transactions, after a
+    check that no file was replaced or truncated. If a later check fails, call `interrupt`.
     """
 
     def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, shm: int) -> None:
@@ -35,7 +37,9 @@ class Checkpointer:
         self._connection = connection
         self._file = file
         self._shm = shm
-        self._max_pages: int = writer.pragma("wal_autocheckpoint")
+        self.max_pages: int = writer.pragma("wal_autocheckpoint")
+        self._max_wal_bytes: int = writer.pragma("journal_size_limit")
+        self._must_shrink = False
         self._thread = ThreadPoolExecutor(1, "kvcore-checkpoint")
         self._round: Future[bool] | None = None
         self._round_pages = 0
@@ -50,10 +54,12 @@ class Checkpointer:
 
     def take_over(self, waiting_pages: int) -> None:
         """Start a round if more pages wait in the WAL than a commit normally copies."""
-        if waiting_pages > self._max_pages:
+        if waiting_pages > self.max_pages:
             self._round = self._thread.submit(self._copy)
             self._round_pages = waiting_pages
+            self._must_shrink = True
             self._writer.wal_autocheckpoint(0)
+            self._writer.pragma("journal_size_limit", -1)  # no commit may truncate the WAL before `shrink_wal`
 
     def advance(self) -> None:
         """If a round has ended, start the next round, or give the checkpoints back to the writer."""
@@ -62,12 +68,22 @@ class Checkpointer:
 
         was_held_back = self._round.result()
         self._round = None
-        self._writer.wal_autocheckpoint(self._max_pages)
+        self._writer.wal_autocheckpoint(self.max_pages)
 
         # If the rounds fail, or do not gain on the writes, only the writer can keep the WAL from growing for ever.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         if was_held_back or pages - copied_pages < self._round_pages:
             self.take_over(pages - copied_pages)
+
+    def shrink_wal(self, wal_bytes: int) -> None:
+        """After the last round, free one step of the WAL, because freeing 1 GB at once can take most of a second."""
+        if self._must_shrink and not self.is_active:
+            self._writer.pragma("journal_size_limit", max(wal_bytes - _WAL_STEP_BYTES, self._max_wal_bytes))
+            self._must_shrink = wal_bytes > self._max_wal_bytes
+
+            # SQLite truncates the WAL only at the first commit after a checkpoint, and no client may write for hours.
+            self._writer.wal_checkpoint()
+            self._writer.pragma("user_version", self._writer.pragma("user_version"))  # a commit that changes nothing
 
     def interrupt(self) -> None:
         """Make a running round stop before its next page. A later checkpoint copies its pages again."""
@@ -84,7 +100,7 @@ class Checkpointer:
         try:
             pages, copied_pages = self._connection.wal_checkpoint()
             self._flush()
-            is_held_back = pages - copied_pages > self._max_pages
+            is_held_back = pages - copied_pages > self.max_pages
         except (apsw.BusyError, apsw.InterruptError):
             is_held_back = True
         except (apsw.Error, OSError) as error:

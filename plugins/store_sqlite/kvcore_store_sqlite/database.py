@@ -26,8 +26,6 @@ logger = logging.getLogger(__name__)
 _BUSY_TIMEOUT_MS: Final = 10_000
 _IDLE_S: Final = 2.0
 _MAX_WAL_AGE_S: Final = 60.0
-_WAL_STEP_BYTES: Final = 128 << 20
-"""A commit frees at most this much of the WAL, because freeing 1 GB can take most of a second."""
 _MISSING_DATABASE: Final = (
     "the database is missing, but its log {wal} exists. Put the database back, or restore a backup with"
     " `kvctl sqlite restore`, which keeps the log. To start with an empty database, choose another path"
@@ -63,7 +61,8 @@ class DatabaseFile:
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
-            after_connections = stack.enter_context(ExitStack())  # closing a file releases SQLite's locks on it
+            # Closing any descriptor of the -shm file releases SQLite's locks on that file, so close ours last.
+            after_connections = stack.enter_context(ExitStack())
             disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with disk_reserve.released():
@@ -80,9 +79,6 @@ class DatabaseFile:
                 self.reader.pragma("schema_version")
 
                 self._files = OpenFiles(path, file, self.writer)
-                self._checkpoint_pages: int = self.writer.pragma("wal_autocheckpoint")
-                self._max_wal_bytes: int = self.writer.pragma("journal_size_limit")
-
                 connection = stack.enter_context(closing(apsw.Connection(str(real_path), apsw.SQLITE_OPEN_READWRITE)))
                 shm = after_connections.enter_context(Path(f"{real_path}-shm").open("r+b"))
                 self._checkpointer = Checkpointer(self.writer, connection, file, shm.fileno())
@@ -131,25 +127,21 @@ class DatabaseFile:
 
         problem = ""
         try:
-            # The first commit after a complete checkpoint truncates the WAL to this limit.
-            wal_bytes = _size(self._wal)
-            self.writer.pragma("journal_size_limit", max(wal_bytes - _WAL_STEP_BYTES, self._max_wal_bytes))
-
             self._checkpointer.advance()
             if self._checkpointer.is_active:
                 return
 
             # NOOP copies nothing. It returns the pages in the WAL, and how many of them are already copied.
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            is_due = self._has_old_writes() or pages >= self._checkpoint_pages or wal_bytes > self._max_wal_bytes
+            is_due = self._has_old_writes() or pages >= self._checkpointer.max_pages
             if is_due and copied_pages < pages:
                 pages, copied_pages = self._checkpoint()
                 self._checkpointer.take_over(pages - copied_pages)
             if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
                 self._checkpointed_changes = self._changes
                 self._checkpointed_at = time.monotonic()
-                if wal_bytes > self._max_wal_bytes:  # commit a page as it is, because no client may write for hours
-                    self.writer.pragma("user_version", self.writer.pragma("user_version"))
+
+            self._checkpointer.shrink_wal(_size(self._wal))
         except apsw.BusyError:  # another program is running a checkpoint
             return
         except apsw.Error as error:

@@ -84,7 +84,7 @@ class OpenFiles:
             raise read_only("not-applied")(_FILE_LOST)
         self._file_bytes = database.st_size
 
-        # The next page of that checkpoint extends a truncated file again, but leaves zeros in place of the header.
+        # A running checkpoint extends a truncated file again, so the size looks right, but the header is then zeros.
         if is_copying and os.pread(self._file, 1, _WRITE_VERSION_OFFSET) == b"\0":
             raise read_only("not-applied")(_FILE_LOST)
 

@@ -20,7 +20,7 @@ import pytest
 from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing import eventually
-from kvcore_store_sqlite import SqliteSettings, database
+from kvcore_store_sqlite import SqliteSettings, checkpointer
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.plugins.store_sqlite.disk import Disk
 
@@ -28,6 +28,7 @@ from tests.plugins.store_sqlite.disk import Disk
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 MIB = 1 << 20
+SMALL = Entry(version_at(2), b"1")
 LARGE = Entry(version_at(1), Random(0).randbytes(17 * MIB))
 """More than the 16 MiB that a commit normally copies."""
 
@@ -114,21 +115,30 @@ async def test_writes_go_on_while_the_wal_is_copied_and_flushed(
     copying: Copying, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer is left with only the few pages that it has written meanwhile."""
-    flushed = []
-    monkeypatch.setattr(os, "fsync", lambda file: flushed.append((is_checkpointer(), os.fstat(file).st_ino)))
+    flushing, flushed = threading.Event(), threading.Event()
 
-    await copying.store.apply([Mutation("small", Entry(version_at(2), b"1"))])
+    def flush(file: int) -> None:
+        if os.path.samestat(os.fstat(file), path.stat()):
+            flushing.set()
+            flushed.wait(30)
+
+    monkeypatch.setattr(os, "fsync", flush)
+    await copying.store.apply([Mutation("during the copy", SMALL)])
     copying.resume.set()
-    await purge_until(copying.store, lambda: not count_waiting_pages(path), "all pages are copied")
 
-    assert (True, path.stat().st_ino) in flushed
+    await purge_until(copying.store, flushing.is_set, "the file is being flushed")
+    await copying.store.apply([Mutation("during the flush", SMALL)])
+    flushed.set()
+
+    await purge_until(copying.store, lambda: copying.pages[False], "the writer has the checkpoints back")
     assert copying.pages[False] < 20
 
 
-async def test_commits_get_the_checkpoints_back_without_a_purge(copying: Copying, path: Path) -> None:
+async def test_commits_get_the_checkpoints_back_without_a_purge(copying: Copying) -> None:
     """Under heavy writes, the second until the next purge would leave the writer too much to copy."""
+    await copying.store.apply([Mutation("small", SMALL)])
     copying.resume.set()
-    versions = map(version_at, range(2, 1 << 30))
+    versions = map(version_at, range(3, 1 << 30))
 
     async def has_caught_up() -> bool:
         await copying.store.apply([Mutation("small", Entry(next(versions), b"1"))])
@@ -138,7 +148,7 @@ async def test_commits_get_the_checkpoints_back_without_a_purge(copying: Copying
 
 
 async def test_without_a_reader_only_the_writer_runs_checkpoints(store: SqliteStore, path: Path) -> None:
-    """That holds even for a commit that is larger than the limit of the WAL."""
+    """A large commit copies its own pages, and no thread starts."""
     threads = set(threading.enumerate())
 
     await store.apply([Mutation("large", LARGE)])
@@ -148,14 +158,20 @@ async def test_without_a_reader_only_the_writer_runs_checkpoints(store: SqliteSt
     assert set(threading.enumerate()) <= threads
 
 
-async def test_the_wal_shrinks_in_steps(store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That needs no write of a client."""
-    monkeypatch.setattr(database, "_WAL_STEP_BYTES", 8 * MIB)
+@pytest.mark.parametrize("writes_per_purge", [0, 20])
+async def test_the_wal_shrinks_in_steps(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch, writes_per_purge: int
+) -> None:
+    """That happens whether clients write or not."""
+    monkeypatch.setattr(checkpointer, "_WAL_STEP_BYTES", 8 * MIB)
     wal = Path(f"{path}-wal")
     (await write_during_a_read(store, path, count=5)).close()
+    versions = map(version_at, range(2, 1 << 30))
 
     async def has_shrunk() -> bool:
         size_bytes = wal.stat().st_size
+        for _ in range(writes_per_purge):
+            await store.apply([Mutation("small", Entry(next(versions), b"1"))])
         await store.purge(ZERO, 1)
         assert size_bytes - wal.stat().st_size <= 8 * MIB
         return wal.stat().st_size == 64 * MIB
@@ -164,10 +180,14 @@ async def test_the_wal_shrinks_in_steps(store: SqliteStore, path: Path, monkeypa
 
 
 @pytest.mark.parametrize("share", [0, 0.5, 1], ids=["power cut", "power cut with torn pages", "kill"])
-async def test_a_crash_during_the_copy_loses_no_write(copying: Copying, disk: Disk, path: Path, share: float) -> None:
+@pytest.mark.parametrize("moment", ["during the copy", "after the WAL is reused"])
+async def test_a_crash_loses_no_write(copying: Copying, disk: Disk, path: Path, share: float, moment: str) -> None:
     """`share` is the part of the sectors without a flush that reach the disk."""
-    small = Entry(version_at(2), b"1")
-    await copying.store.apply([Mutation("small", small)])
+    await copying.store.apply([Mutation("small", SMALL)])
+    if moment == "after the WAL is reused":
+        header = disk.flushed[f"{path}-wal"][:32]
+        copying.resume.set()
+        await purge_until(copying.store, lambda: disk.flushed[f"{path}-wal"][:32] != header, "the WAL begins again")
 
     folder = path.with_name("after")
     folder.mkdir()
@@ -176,7 +196,7 @@ async def test_a_crash_during_the_copy_loses_no_write(copying: Copying, disk: Di
         (folder / Path(name).name).write_bytes(disk.read(name, lambda: random.random() < share))
 
     async with open_sqlite(SqliteSettings(path=str(folder / path.name))) as store:
-        assert await store.get(["small"]) == [small]
+        assert await store.get(["small"]) == [SMALL]
         assert await store.get(["large/0"]) == [LARGE]
 
 
@@ -208,7 +228,7 @@ async def test_pages_are_copied_again_after_a_failed_flush(
         os.pwrite(file, bytes(MIB), MIB)
         raise OSError(errno.EIO, "Input/output error")
 
-    await copying.store.apply([Mutation("small", Entry(version_at(2), b"1"))])
+    await copying.store.apply([Mutation("small", SMALL)])
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", lose_pages)
         copying.resume.set()
@@ -248,6 +268,20 @@ async def test_no_copy_begins_after_the_file_was_changed(store: SqliteStore, pat
     assert path.read_bytes() == b""
 
 
+async def test_a_removed_wal_is_saved_during_the_copy(copying: Copying, path: Path) -> None:
+    """The next write stops the copy, and moves all pages into the database file, so that a kill loses nothing."""
+    Path(f"{path}-wal").unlink()
+    copying.store.set_deadline(30)
+
+    writing = asyncio.create_task(copying.store.apply([Mutation("small", SMALL)]))
+    await asyncio.sleep(0)  # the first attempt meets the running checkpoint
+    copying.resume.set()
+    with pytest.raises(ReadOnlyError, match="Restart this node with SIGTERM"):
+        await writing
+
+    assert copying.pages[False] > 4000
+
+
 async def test_the_lock_stays_and_closing_leaves_no_wal(copying: Copying, path: Path) -> None:
     """The store is closed in the middle of the copy."""
     program = "import sys, pathlib, kvcore_store_sqlite.database as d; d.DatabaseFile(pathlib.Path(sys.argv[1]))"
@@ -257,7 +291,7 @@ async def test_the_lock_stays_and_closing_leaves_no_wal(copying: Copying, path: 
     assert "InUseError" in other.stderr
 
     closed = asyncio.create_task(copying.store.aclose())
-    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # hand the closing to the writer's thread
     copying.resume.set()
     await closed
 

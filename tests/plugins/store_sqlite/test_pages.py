@@ -37,13 +37,14 @@ def change_keys(connection: apsw.Connection, random: Random, keys: list[str], nu
     with connection:
         rows.put(connection, mutations)
         for table in rows.TABLES:
-            connection.execute(f"DELETE FROM {table} WHERE size IS NULL AND checksum % 2")
+            connection.execute(f"DELETE FROM {table} WHERE size IS NULL AND checksum % 2")  # noqa: S608 - a constant
 
 
 def query_records(connection: apsw.Connection, name: str) -> Counter[tuple[object, ...]]:
     """Return the records of a table of entries, or of an index for listings, with text as bytes."""
     table = name.removesuffix("_live")
-    query = f"SELECT * FROM {table}" if name == table else f"SELECT key FROM {table} WHERE is_tombstone = 0"
+    columns, condition = ("*", "true") if name == table else ("key", "is_tombstone = 0")
+    query = f"SELECT {columns} FROM {table} WHERE {condition}"  # noqa: S608 - constants
     return Counter(
         tuple(column.encode() if isinstance(column, str) else column for column in row)
         for row in connection.execute(query)
