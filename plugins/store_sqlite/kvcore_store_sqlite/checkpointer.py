@@ -13,7 +13,10 @@ import logging
 import os
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final
+from contextlib import ExitStack
+from functools import cached_property
+from pathlib import Path
+from typing import BinaryIO, Final
 
 import apsw
 
@@ -26,17 +29,17 @@ _BACKFILL_COUNT_OFFSET: Final = 96
 
 
 class Checkpointer:
-    """Runs the checkpoints of `writer` on `connection`. `file` and `shm` are descriptors of the database's files.
+    """Runs the checkpoints of `writer` on `connection`. `file` is a descriptor of the database file.
 
     A round checks no file itself. So call `take_over`, `advance` and `shrink_wal` only between transactions, after a
     check that no file was replaced or truncated. If a later check fails, call `interrupt`.
     """
 
-    def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, shm: int) -> None:
+    def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, close_last: ExitStack) -> None:
         self._writer = writer
         self._connection = connection
         self._file = file
-        self._shm = shm
+        self._close_last = close_last
         self.max_pages: int = writer.pragma("wal_autocheckpoint")
         self._max_wal_bytes: int = writer.pragma("journal_size_limit")
         self._must_shrink = False
@@ -118,5 +121,10 @@ class Checkpointer:
         except OSError:
             # The system may now drop the copied pages, but SQLite has counted them as safe, and would reuse their place
             # in the WAL. Reset that count, so that the next checkpoint copies all pages again.
-            os.pwrite(self._shm, bytes(4), _BACKFILL_COUNT_OFFSET)
+            os.pwrite(self._shm.fileno(), bytes(4), _BACKFILL_COUNT_OFFSET)
             raise
+
+    @cached_property
+    def _shm(self) -> BinaryIO:
+        """The -shm file. It must outlast all connections, because closing it releases SQLite's locks: see `locking`."""
+        return self._close_last.enter_context(Path(f"{self._connection.filename}-shm").open("r+b"))

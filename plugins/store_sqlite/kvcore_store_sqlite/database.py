@@ -61,8 +61,7 @@ class DatabaseFile:
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
-            # Closing any descriptor of the -shm file releases SQLite's locks on that file, so close ours last.
-            after_connections = stack.enter_context(ExitStack())
+            close_last = stack.enter_context(ExitStack())
             disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with disk_reserve.released():
@@ -80,8 +79,7 @@ class DatabaseFile:
 
                 self._files = OpenFiles(path, file, self.writer)
                 connection = stack.enter_context(closing(apsw.Connection(str(real_path), apsw.SQLITE_OPEN_READWRITE)))
-                shm = after_connections.enter_context(Path(f"{real_path}-shm").open("r+b"))
-                self._checkpointer = Checkpointer(self.writer, connection, file, shm.fileno())
+                self._checkpointer = Checkpointer(self.writer, connection, file, close_last)
 
             stack.callback(self._skip_unsafe_checkpoint)
             stack.callback(self.truncate_wal)

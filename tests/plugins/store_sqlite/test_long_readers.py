@@ -286,7 +286,7 @@ async def test_the_lock_stays_and_closing_leaves_no_wal(copying: Copying, path: 
     """The store is closed in the middle of the copy."""
     program = "import sys, pathlib, kvcore_store_sqlite.database as d; d.DatabaseFile(pathlib.Path(sys.argv[1]))"
     other = await asyncio.to_thread(
-        subprocess.run, [sys.executable, "-c", program, path], capture_output=True, text=True, check=False
+        subprocess.run, [sys.executable, "-c", program, str(path)], capture_output=True, text=True, check=False
     )
     assert "InUseError" in other.stderr
 
