@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -19,10 +20,20 @@ from kvcore_store_sqlite.schema import migrate_schema
 ROUNDS = 12
 
 
-def make_key(random: Random) -> str:
+def make_any_key(random: Random) -> str:
     """Return a key. Most keys are short and of similar sizes, because a new cell then leaves a gap of a few bytes."""
     size = random.choice([1, 5, 5, 12, 12, 20, 20, 30, 50, 100, 400, 1500]) + random.randrange(8)
     return "".join(random.choices("\x01\x02\x0f/09az", k=size))
+
+
+def make_misleading_key(random: Random) -> str:
+    """Return a key whose last three bytes look like the start of a cell, which a gap of three bytes then keeps.
+
+    Among ordinary keys, only one page in thousands has such a gap, in which the start of an old cell has remained.
+    """
+    size, imitated_size = random.choices([12, 15], k=2)
+    header = bytes([2 + imitated_size, 2, 13 + 2 * imitated_size])
+    return "".join(random.choices("/09az", k=size - len(header))) + header.decode()
 
 
 def change_keys(connection: apsw.Connection, random: Random, keys: list[str], number: int) -> None:
@@ -65,11 +76,12 @@ def compare(connection: apsw.Connection, pages: Pages) -> None:
             )
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
-def test_intact_pages_are_read_as_sqlite_reads_them(path: Path, seed: int) -> None:
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
+@pytest.mark.parametrize("make_key", [make_any_key, make_misleading_key])
+def test_intact_pages_are_read_as_sqlite_reads_them(path: Path, make_key: Callable[[Random], str], seed: int) -> None:
     """The old bytes in a gap become no key, so a repair names no key as lost."""
     random = Random(seed)
-    keys = sorted({make_key(random) for _ in range(4000)})
+    keys = sorted({make_key(random) for _ in range(2000)})
 
     with closing(apsw.Connection(str(path))) as connection, path.open("rb") as file:
         connection.pragma("synchronous", "off")
