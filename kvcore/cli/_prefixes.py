@@ -19,11 +19,11 @@ from kvcore.cli._output import AsJson, format_key, format_table, hint_at_pattern
 from kvcore.errors import (
     ForbiddenError,
     HistoryFullError,
+    KvcoreError,
     NotInHistoryError,
     RequestError,
 )
 from kvcore.system.environment import LOCAL_URL
-from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount
@@ -121,16 +121,13 @@ def delete_prefix(
         update_progress(so_far.deleted)
 
     try:
-        with (
-            signal_handler("SIGTERM", lambda number: sys.exit(128 + number)),  # the default would print no count
-            progress_bar("keys deleted") as update_progress,
-        ):
+        with progress_bar("keys deleted") as update_progress:
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
-    except BaseException as error:
+    except (KeyboardInterrupt, KvcoreError) as error:
         if deleted:
             print_message(f"the deletion has stopped early: at least {deleted:,} keys were deleted")
 
-        # A signal has no outcome, so it counts as "unknown".
+        # Ctrl-C has no outcome, so it counts as "unknown".
         may_have_deleted = getattr(error, "outcome", "unknown") == "unknown"
         if undo and may_have_deleted and not is_announced:
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")

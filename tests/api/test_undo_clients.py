@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 from collections.abc import Iterator
 from typing import Any
 
@@ -136,9 +135,11 @@ def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, m
 
 
 @pytest.mark.parametrize("options", [(), ("--no-undo",)])
-@pytest.mark.parametrize("cause", ["Ctrl-C", "SIGTERM", "refusal"])
+@pytest.mark.parametrize(
+    ("cause", "exit_code"), [(KeyboardInterrupt(), 130), (ForbiddenError("revoked"), 1), (HistoryFullError("full"), 1)]
+)
 def test_a_deletion_that_stops_early_says_how_far_it_has_come(
-    client: Client, key: str, monkeypatch: pytest.MonkeyPatch, cause: str, options: tuple[str, ...]
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch, cause: BaseException, exit_code: int, options: tuple[str, ...]
 ) -> None:
     """The count is that of the first page, because the second request does not reach the node."""
     client.put_many({f"{key}/{number:04}": number for number in range(1100)})
@@ -146,17 +147,13 @@ def test_a_deletion_that_stops_early_says_how_far_it_has_come(
 
     def stop_at_second_page(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
         if call.is_write and "cursor=" in call.target:
-            if cause == "refusal":
-                raise ForbiddenError("the token was revoked")
-            if cause == "Ctrl-C":
-                raise KeyboardInterrupt
-            signal.raise_signal(signal.SIGTERM)
+            raise cause
         return send(self, call, *arguments)
 
     monkeypatch.setattr(Urllib3Transport, "send", stop_at_second_page)
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", *options)
 
-    assert result.exit_code == {"Ctrl-C": 130, "SIGTERM": 143, "refusal": 1}[cause]
+    assert result.exit_code == exit_code
     assert "at least 1,000 keys were deleted" in result.stderr
     assert len(list(client.keys(f"{key}/"))) == 100
 

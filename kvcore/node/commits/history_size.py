@@ -110,8 +110,8 @@ class HistorySize:
         free_bytes = self._free_deletion_bytes()
         if size_bytes > free_bytes:
             raise HistoryFullError(
-                f"the keys that are still to be deleted need at least {size_bytes} bytes for an undo, but only"
-                f" {max(0, free_bytes)} are free until some of the history expires or is erased (history.max_bytes)"
+                f"the keys to delete need at least {size_bytes} bytes for an undo, but only {max(0, free_bytes)} are"
+                " free until some of the history expires or is erased (history.max_bytes)"
             )
 
     @asynccontextmanager
