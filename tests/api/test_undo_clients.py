@@ -139,7 +139,12 @@ def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, m
     ("cause", "exit_code"), [(KeyboardInterrupt(), 130), (ForbiddenError("revoked"), 1), (HistoryFullError("full"), 1)]
 )
 def test_a_deletion_that_stops_early_says_how_far_it_has_come(
-    client: Client, key: str, monkeypatch: pytest.MonkeyPatch, cause: BaseException, exit_code: int, options: tuple[str, ...]
+    client: Client,
+    key: str,
+    monkeypatch: pytest.MonkeyPatch,
+    cause: BaseException,
+    exit_code: int,
+    options: tuple[str, ...],
 ) -> None:
     """The count is that of the first page, because the second request does not reach the node."""
     client.put_many({f"{key}/{number:04}": number for number in range(1100)})

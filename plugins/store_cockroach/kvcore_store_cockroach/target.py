@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pwd
 import re
 import socket
 import ssl
@@ -169,7 +168,9 @@ def _has_default_hosts(settings: PgwireSettings) -> bool:
 
 def _is_default_certificate_forbidden() -> bool:
     """Return True if libpq would look for a client certificate in a home folder that this user may not enter."""
-    with suppress(KeyError, OSError):  # the user has no home folder, or no certificate there
+    with suppress(ImportError, KeyError, OSError):  # this is Windows, or the user has no home folder or no certificate
+        import pwd  # noqa: PLC0415 - kvctl also loads this module on Windows
+
         home = os.environ.get("HOME") or pwd.getpwuid(os.geteuid()).pw_dir
         try:
             Path(home, ".postgresql/postgresql.crt").stat()

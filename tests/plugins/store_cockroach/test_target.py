@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import pwd
+import subprocess
+import sys
 import traceback
 from pathlib import Path
 from types import SimpleNamespace
@@ -114,6 +116,17 @@ def test_the_home_folder_is_found_as_libpq_finds_it(
         target = Target.from_settings(PostgresSettings())
 
     assert bool(target.parameters["sslcert"]) == is_replaced
+
+
+def test_settings_are_checked_without_the_accounts_of_unix() -> None:
+    """`kvctl config show` does that on Windows too."""
+    program = """
+import sys
+sys.modules["pwd"] = None
+from kvcore_store_cockroach import PostgresSettings, target
+target.Target.from_settings(PostgresSettings())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @postgresql_only
