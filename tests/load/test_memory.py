@@ -49,7 +49,7 @@ PLUGIN = """
 from litestar import Request, get, post
 from litestar.response import Stream
 from kvcore.hookspecs import hookimpl
-from kvcore.node.service import KeyValueService
+from kvcore.plugin import Service
 
 @get("/plugin/bytes", include_in_schema=False)
 async def large() -> bytes:
@@ -63,7 +63,7 @@ async def stream() -> Stream:
     return Stream(parts())
 
 @get("/plugin/values", include_in_schema=False)
-async def values(service: KeyValueService) -> bytes:
+async def values(service: Service) -> bytes:
     results = await service.read([f"raw/{n}" for n in range(8)], from_store=True)
     for result in results:
         if isinstance(result, Exception):
