@@ -42,7 +42,7 @@ async def watch_expiry(resolved: ResolvedSettings, metrics: Metrics, authenticat
 
 
 def check_certificates(resolved: ResolvedSettings, unreadable_files: set[str]) -> Iterator[str]:
-    """Yield a warning for each file with an expiring certificate. Log unreadable files once: the set records them."""
+    """Yield a warning for each file with an expiring certificate. `unreadable_files` are those already logged."""
     now = to_datetime(now_ms())
     tables = [resolved.settings.http, resolved.authentication, resolved.tracing]
     for table in (*tables, *resolved.backends.values(), *resolved.plugins.values()):

@@ -31,7 +31,8 @@ class DryRunWriter:
         if items and self._keep_versions:
             self._grant.check("admin", "")
         elif items:
-            # If the token may write no key, the entries are not to blame. Try a prefix that needs no scope admin.
+            # If the token may write no key at all, blame the token and not the entries. Check one of the token's own
+            # prefixes, and prefer a prefix outside kvcore/, because writing there also needs the scope admin.
             prefix = min(self._grant.prefixes, key=lambda each: each.startswith(SYSTEM_PREFIX), default="")
             self._grant.check("write", prefix)
 

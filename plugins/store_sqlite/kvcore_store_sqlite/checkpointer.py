@@ -73,7 +73,7 @@ class Checkpointer:
         self._round = None
         self._writer.wal_autocheckpoint(self.max_pages)
 
-        # If the rounds fail, or do not gain on the writes, only the writer can keep the WAL from growing for ever.
+        # If the rounds fail, or do not gain on the writes, only the writer can keep the WAL from growing forever.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         if was_held_back or pages - copied_pages < self._round_pages:
             self.take_over(pages - copied_pages)
@@ -111,7 +111,7 @@ class Checkpointer:
             return False
 
         if is_held_back:
-            time.sleep(_READER_POLL_S)
+            time.sleep(_READER_POLL_S)  # SQLite does not say when a reader ends, and each write could start a round
         return is_held_back
 
     def _flush(self) -> None:

@@ -61,7 +61,7 @@ class DatabaseFile:
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
-            close_last = stack.enter_context(ExitStack())
+            close_last = stack.enter_context(ExitStack())  # for a file that must outlast all connections
             disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with disk_reserve.released():
