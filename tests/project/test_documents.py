@@ -353,6 +353,10 @@ def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
         ("docs/use/client.md", "use the same client for the watch and the read"),
         ("docs/use/redis-clients.md", "even with `ASYNC`. If your client reaches its timeout"),
         ("docs/use/transfer.md", "A dry run does not run the checks of plugins"),
+        ("docs/deploy/capacity.md", "needs `store.deadline_s = 3` for such a database"),
+        ("plugins/store_sqlite/README.md", "recent writes can be missing although `kvctl sqlite check` passes"),
+        ("plugins/store_sqlite/README.md", "Never copy a backup over the database"),
+        ("plugins/store_sqlite/README.md", "deletes work only when that reader has ended"),
     ],
 )
 def test_a_guide_names_a_step_that_is_easy_to_miss(name: str, fact: str) -> None:

@@ -109,7 +109,10 @@ class DatabaseFile:
                 self.writer.wal_checkpoint()
             raise
 
-        self._checkpointer.advance()
+        try:
+            self._checkpointer.advance()
+        except OSError as error:  # the WAL still has all pages, so the write may go on
+            self._report_failed_checkpoint(error)
         self.writer.execute("BEGIN IMMEDIATE")
 
     def checkpoint_if_due(self) -> None:
@@ -123,44 +126,55 @@ class DatabaseFile:
             self._checkpointer.interrupt()
             return
 
-        problem = ""
         try:
             self._checkpointer.advance()
             if self._checkpointer.is_active:
                 return
+            self._checkpointer.flush()  # a reader may have cut short the checkpoint of a commit
 
             # NOOP copies nothing. It returns the pages in the WAL, and how many of them are already copied.
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            is_due = self._has_old_writes() or pages >= self._checkpointer.max_pages
+            is_due = self._has_old_writes() or pages >= self._checkpointer.max_pages or self.checkpoint_problem
             if is_due and copied_pages < pages:
                 pages, copied_pages = self._checkpoint()
-                self._checkpointer.take_over(pages - copied_pages)
+                self._checkpointer.flush()
             if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
                 self._checkpointed_changes = self._changes
                 self._checkpointed_at = time.monotonic()
 
+            self._checkpointer.assign(pages - copied_pages)
             self._checkpointer.shrink_wal(_size(self._wal))
         except apsw.BusyError:  # another program is running a checkpoint
             return
-        except apsw.Error as error:
-            problem = f"checkpoints fail, so new writes are only in the -wal file, which grows: {describe_error(error)}"
+        except (apsw.Error, OSError) as error:
+            self._report_failed_checkpoint(error)
+            return
 
-        if problem and not self.checkpoint_problem:
-            logger.error("%s", problem)
-        elif self.checkpoint_problem and not problem:
+        if self.checkpoint_problem:
             logger.info("checkpoints work again")
-        self.checkpoint_problem = problem
+            self.checkpoint_problem = ""
 
     def truncate_wal(self) -> None:
         """Try to free the space of the write-ahead log. Call this outside a transaction."""
         if self._can_checkpoint():
-            self.space.truncate_wal()
+            try:
+                self._checkpointer.flush()  # afterwards, the WAL may no longer have the pages of an earlier checkpoint
+                self.space.truncate_wal()
+                self._checkpointer.flush()
+            except (apsw.Error, OSError) as error:
+                self._report_failed_checkpoint(error)
 
     def close(self) -> None:
         """Move the WAL into the database file and close it. May be called again."""
         self._close()
         if _size(self._wal):
             logger.warning("%s remains, and may have the latest writes: keep it with the database", self._wal)
+
+    def _report_failed_checkpoint(self, error: Exception) -> None:
+        problem = f"checkpoints fail, so new writes are only in the -wal file, which grows: {describe_error(error)}"
+        if not self.checkpoint_problem:
+            logger.error("%s", problem)
+        self.checkpoint_problem = problem
 
     def _has_old_writes(self) -> bool:
         """Return True if writes are waiting for a checkpoint, and the node is idle or they have waited too long."""

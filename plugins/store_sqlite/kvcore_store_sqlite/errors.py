@@ -15,7 +15,7 @@ DAMAGE_ERRORS: Final = (apsw.CorruptError, apsw.FormatError, UnicodeDecodeError)
 
 _REASONS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
     ((apsw.FullError,), "the disk is full: free some space"),
-    ((apsw.IOError,), "the disk returned an error: check its free space and the system log"),
+    ((apsw.IOError, OSError), "the disk returned an error: check its free space and the system log"),
     ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
     (
         (apsw.BusyError, apsw.LockedError, apsw.ProtocolError),

@@ -13,8 +13,9 @@ import apsw
 from kvcore_store_sqlite.errors import read_only
 
 _FILE_LOST: Final = (
-    "the database file was removed, replaced or changed by another program. If it was moved, move it back. Otherwise run"
-    " `kvctl export` before you stop this node, to save the data that it still has"
+    "the database file was removed, replaced or changed by another program. If it was moved, move it back. After a"
+    " VACUUM, restart this node, which loses nothing. Otherwise run `kvctl export` before you stop this node, to save"
+    " the data that it still has"
 )
 _WAL_LOST: Final = (
     "the -wal or -shm file of the database was removed or replaced. Restart this node with SIGTERM, never with SIGKILL,"

@@ -22,11 +22,26 @@ class Disk(apsw.VFS):
         self.flushed = {str(path): bytearray(), f"{path}-wal": bytearray()}
         self.pending: dict[str, list[tuple[int, bytes | None]]] = {name: [] for name in self.flushed}  # None truncates
         self.before: Callable[[str, str], None] = lambda *_: None
+        self.offsets_read: set[int] = set()
+
+    @property
+    def reads(self) -> int:
+        """How many different pages were read from the database file."""
+        return len(self.offsets_read)
 
     def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:  # noqa: N802 - SQLite's name
         """Open a file. Only the database and its log are simulated."""
         filename = name.filename() if isinstance(name, apsw.URIFilename) else name
         return File(self, filename, name, flags) if filename in self.flushed else apsw.VFSFile("unix", name, flags)
+
+    def flush(self, name: str) -> None:
+        """Flush. As in Linux, the writes before a failed flush never reach the disk, though they can still be read."""
+        count = len(self.pending[name])  # another thread may write meanwhile
+        try:
+            self.before("flush", name)
+            self.flushed[name] = self.read(name, lambda: True)
+        finally:
+            del self.pending[name][:count]
 
     def read(self, name: str, survives: Callable[[], bool]) -> bytearray:
         """Return a file after a power loss. `survives` decides for each sector that has not been flushed."""
@@ -48,6 +63,12 @@ class File(apsw.VFSFile):
         super().__init__("unix", name, flags)
         self._disk, self._name = disk, filename
 
+    def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802 - SQLite's name
+        """Read, and note the page."""
+        if not self._name.endswith("-wal"):
+            self._disk.offsets_read.add(offset)
+        return super().xRead(amount, offset)
+
     def xWrite(self, data: Any, offset: int) -> None:  # noqa: N802 - SQLite's name
         """Write, and note each sector."""
         self._disk.before("write", self._name)
@@ -64,9 +85,5 @@ class File(apsw.VFSFile):
         self._disk.pending[self._name].append((newsize, None))
 
     def xSync(self, flags: int) -> None:  # noqa: N802 - SQLite's name
-        """Flush. As in Linux, the writes before a failed flush never reach the disk, though they can still be read."""
-        try:
-            self._disk.before("flush", self._name)
-            self._disk.flushed[self._name] = self._disk.read(self._name, lambda: True)
-        finally:
-            self._disk.pending[self._name] = []
+        """Flush the file."""
+        self._disk.flush(self._name)

@@ -10,9 +10,11 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from concurrent import futures
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import apsw
 import pytest
@@ -38,11 +40,17 @@ def is_checkpointer() -> bool:
     return threading.current_thread().name.startswith("kvcore-checkpoint")
 
 
+def begin_reading(path: Path) -> apsw.Connection:
+    """Return a connection that holds a snapshot until it is closed."""
+    reader = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
+    reader.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # it would fail, because the connection cannot write
+    reader.execute("BEGIN; SELECT * FROM kvcore_store").fetchall()
+    return reader
+
+
 async def write_during_a_read(store: SqliteStore, path: Path, count: int = 1) -> apsw.Connection:
     """Begin to read, write large values, and let the store notice that. Return the reader."""
-    reader = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
-    reader.execute("BEGIN; SELECT * FROM kvcore_store").fetchall()
-
+    reader = begin_reading(path)
     await store.apply([Mutation(f"large/{number}", LARGE) for number in range(count)])
     await store.purge(ZERO, 1)
     return reader
@@ -237,6 +245,83 @@ async def test_pages_are_copied_again_after_a_failed_flush(
 
     async with open_sqlite(SqliteSettings(path=str(path))) as store:
         assert await store.get(["large/0"]) == [LARGE]
+
+
+async def test_a_failed_flush_stops_the_copy(copying: Copying, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the copy went on, commits would build on its pages, which Linux may have dropped."""
+    store = copying.store
+    has_failed = threading.Event()
+
+    def fail(_file: int) -> None:
+        has_failed.set()
+        raise OSError(errno.EIO, "Input/output error")
+
+    def wait(*arguments: Any) -> Any:
+        if has_failed.is_set():  # the round now waits for the end of the copy
+            copying.resume.set()
+        return futures.wait(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpointer, "wait", wait)
+        patch.setattr(os, "fsync", fail)
+        await purge_until(store, store.warnings, "the store warns")
+
+    assert "checkpoints fail" in store.warnings()[0]
+    assert copying.pages.total() == 100
+    await purge_until(store, lambda: not store.warnings(), "the warning has ended")
+    assert copying.pages[False] > 4000
+
+
+async def test_an_idle_store_commits_nothing_beside_a_reader(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reader begins while the WAL shrinks, and stays. The shrinking goes on after that reader."""
+    monkeypatch.setattr(checkpointer, "_WAL_STEP_BYTES", 8 * MIB)
+    wal = Path(f"{path}-wal")
+    (await write_during_a_read(store, path, count=5)).close()
+    size_bytes = wal.stat().st_size
+    await purge_until(store, lambda: wal.stat().st_size < size_bytes, "the WAL has begun to shrink")
+
+    with closing(begin_reading(path)):
+        await store.purge(ZERO, 1)  # only a commit can show the store that there is a reader
+        waiting_pages = count_waiting_pages(path)
+        for _ in range(5):
+            await store.purge(ZERO, 1)
+        assert count_waiting_pages(path) == waiting_pages
+
+    await purge_until(store, lambda: wal.stat().st_size == 64 * MIB, "the WAL has its usual size")
+
+
+AFTER_THE_MAIN_THREAD = """
+import asyncio, sys, threading
+from pathlib import Path
+from tests.plugins.store_sqlite.test_long_readers import *
+
+async def serve(path, has_round):
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        reader = await write_during_a_read(store, path) if has_round else None
+        opened.set()
+        threading.main_thread().join()
+
+        with closing(reader or await write_during_a_read(store, path)):
+            await store.apply([Mutation("small", SMALL)])
+            await store.purge(ZERO, 1)
+        await purge_until(store, lambda: not count_waiting_pages(path), "the writer has copied the WAL")
+    print("done")
+
+opened = threading.Event()
+work = serve(Path(sys.argv[1]), sys.argv[2] == "True")
+threading.Thread(target=asyncio.new_event_loop().run_until_complete, args=[work]).start()
+opened.wait()
+"""
+
+
+@pytest.mark.parametrize("has_round", [False, True])
+def test_the_store_works_after_the_main_thread_has_ended(path: Path, has_round: bool) -> None:
+    """An application may serve in a thread of its own, and let its main thread end."""
+    command = [sys.executable, "-c", AFTER_THE_MAIN_THREAD, str(path), str(has_round)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("done\n", "")
 
 
 @pytest.mark.parametrize("noticed_by", ["write", "purge"])

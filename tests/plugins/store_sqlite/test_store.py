@@ -27,7 +27,7 @@ from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
-from kvcore.testing.store.fixtures import commit_entries
+from kvcore.testing.store.fixtures import commit_entries, purge_all
 from kvcore_store_sqlite import SqliteSettings, kvcore_stores, listing, purge
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
@@ -98,6 +98,7 @@ async def test_a_purge_of_large_values_takes_several_calls(
 ) -> None:
     """A call stops after a number of bytes, says that there may be more, and leaves nothing of what it has removed."""
     monkeypatch.setattr(purge, "_MAX_PURGE_BYTES", 250_000)
+    monkeypatch.setattr(purge, "_MAX_PURGE_S", 60)
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(100_000), expires_at_ms=1)) for n in range(5)])
     results = [await store.purge(ZERO, 100) for _ in range(3)]
     assert [(page.removed, page.more) for page in results] == [(3, True), (2, False), (0, False)]
@@ -189,6 +190,25 @@ async def test_a_probe_writes_nothing(store: SqliteStore, database: DatabaseFile
     assert count_external_values(database) == 0
 
 
+async def test_a_restart_is_enough_after_a_vacuum(path: Path) -> None:
+    """A file that has shrunk could also be a restored backup, so the store refuses writes, and names the remedy."""
+    settings = SqliteSettings(path=str(path))
+    async with open_sqlite(settings) as store:
+        await store.apply([put("large", value=bytes(1 << 20))])
+        await store.apply([put("large", 2)])
+        with closing(apsw.Connection(str(path))) as other:
+            other.pragma("wal_checkpoint")
+            await store.apply([put("small")])
+            other.execute("VACUUM; PRAGMA wal_checkpoint").fetchall()
+
+        with pytest.raises(ReadOnlyError, match="After a VACUUM, restart this node"):
+            await store.apply([put("refused")])
+
+    async with open_sqlite(settings) as store:
+        await store.apply([put("later")])
+        assert await store.get(["large", "small"]) == [put("large", 2).entry, put("small").entry]
+
+
 async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: DatabaseFile) -> None:
     """A node purges every second, which must not keep the disk busy."""
     blocker = CommitBlocker(database, is_open=True)
@@ -203,7 +223,7 @@ async def test_the_space_of_expired_values_is_used_again(
     """Pages are free after the next purge, long before the tombstones are removed."""
     entry = Entry(version(1), bytes(size_bytes), expires_at_ms=NOW_MS)
     await store.apply([Mutation(f"{number:05}", entry) for number in range(1_000_000 // size_bytes)])
-    await store.purge(ZERO, 10_000)
+    await purge_all(store, ZERO)
     assert database.writer.pragma("freelist_count") * database.writer.pragma("page_size") > 400_000
 
 
