@@ -1,20 +1,16 @@
 """Keeps checkpoints from losing or stalling writes when a reader, such as a backup, holds them back.
 
-A checkpoint copies pages from the write-ahead log (WAL) into the database file, but only the pages that are older than
-every reader. See https://www.sqlite.org/wal.html#concurrency. That causes two problems:
+A checkpoint copies the write-ahead log (WAL) into the database file: https://www.sqlite.org/wal.html#concurrency. If it
+does not reach the end of the WAL, SQLite counts its pages as copied without a flush, and later reuses their place, even
+if the disk has failed to write them. So this module flushes such pages, and resets that count if the flush fails.
 
-* If a reader or a commit keeps a checkpoint from reaching the end of the WAL, SQLite counts the pages as copied without
-  a flush. If the disk then fails to write them, Linux may drop them, and SQLite reuses their place in the WAL. So this
-  module flushes such pages. If the flush fails, it resets SQLite's count, so that all pages are copied again.
-* When a long reader ends, the next commit would copy all that was written meanwhile. For 1 GB, all writes would wait
-  for several seconds. So a second connection takes over the checkpoints, and copies in *rounds*. Each round copies what
-  was written during the previous round, so the rounds get shorter. Then the commits get the checkpoints back, because
-  SQLite reuses the WAL only after a checkpoint that no commit has overlapped.
-
-Three threads take part:
+When a long reader ends, the next commit would copy all that was written meanwhile, which can take seconds. So a second
+connection copies in *rounds*, which get shorter, because each copies what was written during the previous round. Then
+the commits get the checkpoints back, because SQLite reuses the WAL only after a checkpoint that no commit overlaps.
 
 * The *writer* is whichever thread has the write connection. Only the writer calls the public methods.
-* The *round's thread* runs `_run_round`. It starts the copy, and flushes the database file until the copy has ended.
+* The *round's thread* starts the copy, and flushes the database file until the copy has ended. If a flush fails, it
+  stops the copy and resets the count. It never uses the write connection, and the writer flushes nothing meanwhile.
 * The *copy's thread* runs one checkpoint on the second connection, and nothing else.
 """
 
@@ -39,13 +35,11 @@ _BACKFILL_COUNT_OFFSET: Final = 96
 
 
 class Checkpointer:
-    """Runs the checkpoints of `writer` on `connection`. `file` is a descriptor of the database file.
+    """Looks after the checkpoints of `writer`. Rounds use `connection`. `file` is a descriptor of the database file.
 
-    This class checks no file itself. So call `assign`, `advance`, `flush` and `shrink_wal` only between transactions,
-    after a check that no file was replaced or truncated. If a later check fails, call `interrupt`.
-
-    The last three raise `OSError` if a flush has failed. Commits then run no checkpoint until the next `assign`,
-    because they would leave the pages on the failing disk without a flush again.
+    This class checks no file itself. So call its methods only between transactions, after a check that no file was
+    replaced or truncated. If a later check fails, call `interrupt`. A method raises `OSError` if a flush has failed.
+    Commits then run no checkpoint until the next `schedule`, because they would again leave pages without a flush.
     """
 
     def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, close_last: ExitStack) -> None:
@@ -70,17 +64,16 @@ class Checkpointer:
         """True from the start of a round until `advance` notices the end of the last round."""
         return self._round is not None
 
-    def assign(self, waiting_pages: int) -> None:
+    def schedule(self, waiting_pages: int) -> None:
         """Start a round if more pages wait in the WAL than a commit normally copies. Otherwise let commits copy."""
+        self._writer.wal_autocheckpoint(self.max_pages)
         if waiting_pages > self.max_pages:
-            with suppress(RuntimeError):  # an executor takes no work after the main thread has ended
+            with suppress(RuntimeError):  # after the main thread has ended, `submit` refuses all work
                 self._round = self._round_thread.submit(self._run_round)
-
-        self._writer.wal_autocheckpoint(0 if self.is_active else self.max_pages)
-        if self.is_active:
-            self._round_pages = waiting_pages
-            self._must_shrink = True
-            self._writer.pragma("journal_size_limit", -1)  # no commit may truncate the WAL before `shrink_wal`
+                self._round_pages = waiting_pages
+                self._must_shrink = True
+                self._writer.wal_autocheckpoint(0)
+                self._writer.pragma("journal_size_limit", -1)  # no commit may truncate the WAL before `shrink_wal`
 
     def advance(self) -> None:
         """If a round has ended, start the next round, or give the checkpoints back to the commits."""
@@ -88,23 +81,22 @@ class Checkpointer:
             return
 
         ended_round, self._round = self._round, None
-        was_held_back = ended_round.result()
+        was_held_back = ended_round.result()  # raises the error of a failed flush
 
         # If the rounds fail, or do not gain on the writes, only the commits can keep the WAL from growing forever.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         needs_round = was_held_back or pages - copied_pages < self._round_pages
-        self.assign(pages - copied_pages if needs_round else 0)
+        self.schedule(pages - copied_pages if needs_round else 0)
 
-    def flush(self) -> None:
-        """Flush the pages of a checkpoint that has not reached the end of the WAL, whoever has run that checkpoint."""
-        # Linux reports an error once to each descriptor, so a flush here could hide the error from a running round.
+    def flush_copied_pages(self) -> None:
+        """Flush the pages of any checkpoint that has not reached the end of the WAL. Until then, they are at risk."""
         if self._round is not None and not self._round.done():
-            return
+            return  # Linux reports an error once to each descriptor, so a flush here could hide it from the round
 
         # The count alone would not show a new checkpoint, because it begins again whenever the WAL does.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         state = (copied_pages, os.fstat(self._file).st_mtime_ns)
-        if copied_pages in (0, pages) or state == self._flushed_state:
+        if copied_pages in (0, pages) or state == self._flushed_state:  # SQLite flushes a complete checkpoint itself
             return
 
         try:
@@ -124,7 +116,7 @@ class Checkpointer:
             # SQLite truncates the WAL only at the first commit after a complete checkpoint, and no client may write for
             # hours. So make a commit that changes nothing, unless a reader has held back the checkpoint.
             pages, copied_pages = self._writer.wal_checkpoint()
-            self.flush()
+            self.flush_copied_pages()
             if copied_pages == pages:
                 self._writer.pragma("user_version", self._writer.pragma("user_version"))
 
@@ -146,9 +138,7 @@ class Checkpointer:
             is_held_back = pages - copied_pages > self.max_pages
         except (apsw.BusyError, apsw.InterruptError):
             is_held_back = True
-        except RuntimeError:  # the main thread has ended before the copy could start
-            return False
-        except apsw.Error as error:
+        except (apsw.Error, RuntimeError) as error:  # the main thread may have ended before the copy could start
             logger.warning("a checkpoint beside the writes has failed, so the next commit repeats it: %s", error)
             return False
 
@@ -157,17 +147,13 @@ class Checkpointer:
         return is_held_back
 
     def _copy_and_flush(self) -> tuple[int, int]:
-        """Run a checkpoint. Return the pages in the WAL, and how many of them are copied.
-
-        As soon as the copy ends, commits read its pages from the database file. If Linux has dropped a page by then, a
-        commit builds on the old content of that page. So flush during the copy too, and stop the copy at an error.
-        """
+        # As soon as the copy ends, commits read its pages from the database file. If Linux has dropped a page by then,
+        # a commit builds on the old content of that page. So flush during the copy too, and stop the copy at an error.
         copy = self._copy_thread.submit(self._connection.wal_checkpoint)
-        has_ended = False
         try:
-            while not has_ended:
-                has_ended = copy in wait([copy], _FLUSH_INTERVAL_S).done
+            while wait([copy], _FLUSH_INTERVAL_S).not_done:
                 os.fsync(self._file)
+            os.fsync(self._file)
         except OSError as error:
             self._connection.interrupt()
             wait([copy])  # a copy that ended after the reset would set the count again
@@ -177,8 +163,8 @@ class Checkpointer:
 
     def _forget_copied_pages(self, error: OSError) -> None:
         """After a failed flush, reset SQLite's count of copied pages, so that the next checkpoint copies all pages."""
+        logger.error("a flush of the database file has failed: %s", error.strerror)
         os.pwrite(self._shm.fileno(), bytes(4), _BACKFILL_COUNT_OFFSET)
-        logger.error("a flush of the database file has failed, so the -wal file is copied again: %s", error.strerror)
 
     @cached_property
     def _shm(self) -> BinaryIO:

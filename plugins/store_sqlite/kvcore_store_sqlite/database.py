@@ -15,7 +15,7 @@ from kvcore_store_sqlite.checkpointer import Checkpointer
 from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.disk_reserve import DiskReserve
 from kvcore_store_sqlite.errors import describe_error, translate_errors
-from kvcore_store_sqlite.locking import lock, open_locked, path_error
+from kvcore_store_sqlite.locking import check_access, lock, open_locked, path_error
 from kvcore_store_sqlite.open_files import OpenFiles, is_backup
 from kvcore_store_sqlite.schema import migrate_schema, schema_version
 from kvcore_store_sqlite.space import DiskSpace
@@ -38,8 +38,6 @@ _COPIED_BACKUP: Final = (
 
 class DatabaseFile:
     """An open database with the connections `writer` and `reader`.
-
-    In SQLite, a checkpoint copies the write-ahead log (WAL) into the database file, so that the WAL can be reused.
 
     Attributes:
         checkpoint_problem: Why checkpoints fail, or an empty string.
@@ -118,9 +116,9 @@ class DatabaseFile:
     def checkpoint_if_due(self) -> None:
         """Move old writes into the database file, and update `checkpoint_problem`. Call this outside a transaction.
 
-        SQLite itself runs a checkpoint only when the WAL is full, which can take months on a quiet node. Whoever then
-        moves the database file without its WAL loses all these writes. SQLite also ignores the errors of its
-        checkpoints, so an overdue checkpoint is repeated here to see the error.
+        SQLite itself runs a checkpoint only when the write-ahead log (WAL) is full, which can take months on a quiet
+        node. Whoever then moves the database file without its WAL loses all these writes. SQLite also ignores the
+        errors of its checkpoints, so an overdue or failed checkpoint is repeated here to see the error.
         """
         if not (self.is_in_place() and self._can_checkpoint()):
             self._checkpointer.interrupt()
@@ -130,19 +128,19 @@ class DatabaseFile:
             self._checkpointer.advance()
             if self._checkpointer.is_active:
                 return
-            self._checkpointer.flush()  # a reader may have cut short the checkpoint of a commit
+            self._checkpointer.flush_copied_pages()  # a reader may have cut short the checkpoint of a commit
 
             # NOOP copies nothing. It returns the pages in the WAL, and how many of them are already copied.
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            is_due = self._has_old_writes() or pages >= self._checkpointer.max_pages or self.checkpoint_problem
+            is_due = self._has_old_writes() or pages >= self._checkpointer.max_pages or bool(self.checkpoint_problem)
             if is_due and copied_pages < pages:
                 pages, copied_pages = self._checkpoint()
-                self._checkpointer.flush()
+                self._checkpointer.flush_copied_pages()
             if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
                 self._checkpointed_changes = self._changes
                 self._checkpointed_at = time.monotonic()
 
-            self._checkpointer.assign(pages - copied_pages)
+            self._checkpointer.schedule(pages - copied_pages)
             self._checkpointer.shrink_wal(_size(self._wal))
         except apsw.BusyError:  # another program is running a checkpoint
             return
@@ -158,9 +156,9 @@ class DatabaseFile:
         """Try to free the space of the write-ahead log. Call this outside a transaction."""
         if self._can_checkpoint():
             try:
-                self._checkpointer.flush()  # afterwards, the WAL may no longer have the pages of an earlier checkpoint
+                self._checkpointer.flush_copied_pages()  # while the WAL still has them
                 self.space.truncate_wal()
-                self._checkpointer.flush()
+                self._checkpointer.flush_copied_pages()
             except (apsw.Error, OSError) as error:
                 self._report_failed_checkpoint(error)
 
@@ -226,13 +224,12 @@ def make_folder(path: Path) -> None:
 
 def _validate_path(path: Path) -> None:
     make_folder(path)
+    check_access(path)
     if path.exists() and not path.is_file():
         raise path_error(path, "this is not a file; use the path of a file")
 
-    if _size(path) == 0:
-        wal = Path(f"{path.resolve()}-wal")
-        if _size(wal):
-            raise path_error(path, _MISSING_DATABASE.format(wal=wal.name))
+    if _size(path) == 0 and _size(wal := Path(f"{path.resolve()}-wal")):
+        raise path_error(path, _MISSING_DATABASE.format(wal=wal.name))
 
 
 def _size(path: Path) -> int:

@@ -1,9 +1,10 @@
 """`kvctl doctor` for a database file."""
 
+import os
 from pathlib import Path
 
 from kvcore.plugin import Diagnosis, DiskFullError, Finding, KvcoreError
-from kvcore_store_sqlite.locking import InUseError
+from kvcore_store_sqlite.locking import InUseError, check_access
 from kvcore_store_sqlite.migrate import pending_migrations
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
@@ -16,10 +17,11 @@ async def diagnose(settings: SqliteSettings) -> Diagnosis:
 
 async def _check_database(settings: SqliteSettings) -> Finding:
     subject = f"database {Path(settings.path).absolute()}"  # noqa: ASYNC240 - as below
-    if not Path(settings.path).exists():  # noqa: ASYNC240 - nothing else runs in this loop
-        return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
-
     try:
+        if not os.path.exists(settings.path):  # noqa: ASYNC240, PTH110 - nothing else runs; see `check_access`
+            check_access(Path(settings.path), os.W_OK | os.X_OK)
+            return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
+
         if pending_migrations(settings):
             message = "its schema is old; the next node upgrades it. Make a backup first if you may want to go back"
             return Finding(level="ok", subject=subject, summary=message)

@@ -35,6 +35,13 @@ def path_error(path: Path, reason: str) -> SettingsError:
     return SettingsError(f"store.sqlite.path: {path}: {reason}")
 
 
+def check_access(path: Path, mode: int = os.X_OK) -> None:
+    """Raise SettingsError if this user may not enter a file's folder. `Path.exists` would raise, or return False."""
+    folder = next(filter(os.path.isdir, Path(os.path.realpath(path)).parents))
+    if not os.access(folder, mode):
+        raise path_error(path, f"this user lacks access to {folder}; run kvctl as its owner, or change its owner")
+
+
 @contextmanager
 def open_locked(path: Path) -> Iterator[int]:
     """Lock a database and yield a descriptor of its file, which is created if it does not exist.

@@ -13,7 +13,7 @@ from kvcore.plugin import KvcoreError, SettingsError, load_settings, print_messa
 from kvcore_store_sqlite.backup_process import BackupProcess
 from kvcore_store_sqlite.copies import CheckResult, check_database, copy_database, read_database
 from kvcore_store_sqlite.errors import REPAIR
-from kvcore_store_sqlite.locking import lock_for_reading
+from kvcore_store_sqlite.locking import check_access, lock_for_reading
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.restore import replace_database
 from kvcore_store_sqlite.salvage import Salvage
@@ -59,8 +59,9 @@ def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) 
 def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | None, as_json: bool) -> None:
     """Replace a database with the backup `file`, and print the result."""
     path = Path(os.path.realpath(path or _get_configured_path(config)))
-    if not file.is_file():
-        raise SettingsError(f"the backup {file} does not exist")
+    check_access(path)
+    if not os.path.isfile(file):  # noqa: PTH113 - `Path.is_file` raises for a folder without access
+        raise SettingsError(f"the backup {file} does not exist, or this user may not enter its folder")
     if path.exists() and file.samefile(path):
         raise SettingsError(f"{file} is the database itself; choose a backup")
 
@@ -167,6 +168,7 @@ def _damage_error(summary: str, damage: list[str]) -> KvcoreError:
 
 def _resolve_path(path: Path | None, config: Path | None) -> Path:
     path = path or _get_configured_path(config)
+    check_access(path)
     if not path.is_file():
         raise SettingsError(f"the database {path.absolute()} does not exist; name the node's database with --path")
     return path.resolve()

@@ -99,7 +99,7 @@ async def test_the_limit_for_bytes_holds_for_the_whole_call(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Short and long keys share the limit, and all steps share one record of the change log."""
-    monkeypatch.setattr(purge, "_MAX_PURGE_S", 60)
+    monkeypatch.setattr(purge, "_PURGE_S", 60)
     await store.apply([*scatter(10, value_bytes=MIB), *scatter(11, key_bytes=1000, value_bytes=MIB)])
 
     result = await store.purge(ZERO, 1000)
@@ -111,7 +111,7 @@ async def test_the_limit_for_bytes_holds_for_the_whole_call(
 
 async def test_a_purge_without_time_still_makes_progress(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """On an overloaded machine, even the queries that find nothing can use up the time."""
-    monkeypatch.setattr(purge, "_MAX_PURGE_S", 0)
+    monkeypatch.setattr(purge, "_PURGE_S", 0)
     await store.add_prefix_fence("a", version_at(1))
 
     assert (await store.purge(BEFORE, 1000)).removed == 1

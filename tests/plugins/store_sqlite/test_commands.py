@@ -18,7 +18,7 @@ from typer.testing import Result
 from kvcore.model import Entry, Mutation, Version
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
-from tests.support.kvctl import kvctl
+from tests.support.kvctl import KVCTL, kvctl
 
 ENTRY = Entry(Version("1" * 24), b"value" * 1000)
 
@@ -245,3 +245,34 @@ async def test_a_backup_overwrites_nothing(path: Path, content: bytes) -> None:
     target.write_bytes(content)
     assert run("backup", target, "--path", path).exit_code == 1
     assert target.read_bytes() == content
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("mode", "command"),
+    [
+        (0o000, "serve --port 0"),
+        (0o555, "serve --port 0"),
+        (0o000, "doctor"),
+        (0o555, "doctor"),
+        (0o000, "sqlite check"),
+        (0o000, "sqlite backup copy.db"),
+        (0o000, "sqlite repair"),
+        (0o000, "sqlite restore backup.db"),
+    ],
+)
+@pytest.mark.slow
+async def test_a_folder_without_access_is_named(tmp_path: Path, mode: int, command: str) -> None:
+    """One run with sudo leaves such a folder, and so does a bind mount. The database is not called missing."""
+    await fill(tmp_path / "backup.db")
+    (tmp_path / "data").mkdir(mode)
+    without_privileges = ["setpriv", "--bounding-set=-all"] if os.geteuid() == 0 else []
+
+    arguments = [*without_privileges, *KVCTL, *command.split()]
+    done = await asyncio.to_thread(subprocess.run, arguments, cwd=tmp_path, capture_output=True, text=True, check=False)
+    (tmp_path / "data").chmod(0o700)
+
+    output = done.stdout + done.stderr
+    assert done.returncode == 1
+    assert "lacks access" in output or "correct the permissions" in output
+    assert "Traceback" not in output

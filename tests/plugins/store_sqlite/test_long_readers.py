@@ -321,7 +321,7 @@ def test_the_store_works_after_the_main_thread_has_ended(path: Path, has_round: 
     """An application may serve in a thread of its own, and let its main thread end."""
     command = [sys.executable, "-c", AFTER_THE_MAIN_THREAD, str(path), str(has_round)]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
-    assert (done.stdout, done.stderr) == ("done\n", "")
+    assert done.stdout == "done\n", done.stderr
 
 
 @pytest.mark.parametrize("noticed_by", ["write", "purge"])

@@ -98,7 +98,7 @@ async def test_a_purge_of_large_values_takes_several_calls(
 ) -> None:
     """A call stops after a number of bytes, says that there may be more, and leaves nothing of what it has removed."""
     monkeypatch.setattr(purge, "_MAX_PURGE_BYTES", 250_000)
-    monkeypatch.setattr(purge, "_MAX_PURGE_S", 60)
+    monkeypatch.setattr(purge, "_PURGE_S", 60)
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(100_000), expires_at_ms=1)) for n in range(5)])
     results = [await store.purge(ZERO, 100) for _ in range(3)]
     assert [(page.removed, page.more) for page in results] == [(3, True), (2, False), (0, False)]
