@@ -31,10 +31,10 @@ from kvcore.http.cleanup import free_request
 from kvcore.http.cors import Cors
 from kvcore.http.metering import meter_receive, meter_send
 from kvcore.http.monitor import REFUSALS, RequestMonitor
-from kvcore.http.problems import internal_error, problem_response, shutdown_response
+from kvcore.http.problems import internal_error, problem, problem_response, shutdown_response
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.responses import Response, asgi_headers, build_common_headers
-from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key
+from kvcore.http.responses import NO_STORE, Response, asgi_headers, build_common_headers
+from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key, is_disguised, is_options_check
 from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED, TOKEN_NAME
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.memory import MemoryClaim
@@ -117,8 +117,8 @@ class Middleware:
     def _prepare_scope(self, scope: Any) -> Any:
         """Return the scope for Litestar.
 
-        HEAD becomes GET, unless the path has a handler for HEAD. The server still needs to see HEAD in its own scope
-        to leave out the body, so this case makes a copy.
+        HEAD becomes GET, unless the path has a handler for HEAD, and so does a health check with OPTIONS. The server
+        and `_Sender` still need to see the real method to leave out the body, so these cases make a copy.
         """
         scope["path"] = hide_key(scope["path"])
         scope[DEPENDENCIES] = self._dependencies
@@ -127,7 +127,7 @@ class Middleware:
             handlers = self._routes.find(scope["path"])
             if "GET" in handlers and "HEAD" not in handlers:
                 return scope | {"method": "GET", IS_HEAD: True}
-        return scope
+        return scope | {"method": "GET"} if is_options_check(scope) else scope
 
     def _begin_trace(self, scope: Any) -> tuple[bytes, Span | None]:
         """Put the id and the trace of a request into `REQUEST_CONTEXT`. Return the id, and a span if it is sampled."""
@@ -166,6 +166,9 @@ class Middleware:
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
 
+        if is_disguised(scope):
+            detail = "spell /admin and /metrics with one slash and no percent-encoding, so that proxies can block them"
+            return problem("no-such-resource", detail)
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
     def _track_upload(self, receive: Receive, scope: HTTPScope) -> Receive:
@@ -263,16 +266,21 @@ class _Sender:
                 await self._send(message)
             return
 
+        is_passed_check = message["status"] == 200 and is_options_check(self._scope)
+        if is_passed_check:
+            message = {"type": "http.response.start", "status": 204, "headers": [(b"allow", b"GET, HEAD, OPTIONS")]}
+
         self.status = message["status"]
         headers = list(message.get("headers", ()))
         names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
-        common_headers = asgi_headers(build_common_headers() + self._request_id + b"\r\n" + self._cors_headers)
-        message["headers"] = headers + [header for header in common_headers if header[0] not in names]
+        caching = NO_STORE if self.status >= 400 else b""  # a proxy may keep a 404 otherwise (RFC 9111, section 4.2.2)
+        common_headers = build_common_headers() + self._request_id + b"\r\n" + self._cors_headers + caching
+        message["headers"] = headers + [header for header in asgi_headers(common_headers) if header[0] not in names]
         await self._send(message)
 
         is_stream = b"content-length" not in names and self.status not in (204, 304)
         if is_stream:
             self._scope[LONG_LIVED] = True
-            if self._scope["method"] == "HEAD":
-                self._has_ended = True
-                await self._send({"type": "http.response.body", "body": b"", "more_body": False})
+        if is_passed_check or (is_stream and self._scope["method"] == "HEAD"):
+            self._has_ended = True
+            await self._send({"type": "http.response.body", "body": b"", "more_body": False})

@@ -17,7 +17,7 @@ from kvcore.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
-from kvcore.http.responses import CLOSE, Response, make_response
+from kvcore.http.responses import CLOSE, NO_STORE, Response, make_response
 from kvcore.node.logs import log_fields
 from kvcore.system.secret import redact
 from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
@@ -62,8 +62,8 @@ def explain(name: str) -> bytes:
     return "\n".join(f"{textwrap.fill(text, 80, break_on_hyphens=False)}\n" for text in paragraphs).encode()
 
 
-def problem(name: str, detail: str, headers: bytes = b"", **members: Any) -> Response:
-    """Return a problem document as a response."""
+def problem(name: str, detail: str, headers: bytes = NO_STORE, **members: Any) -> Response:
+    """Return a problem document as a response. `headers` need a `Cache-Control`, unless the middleware sends them."""
     body = problem_body(name, detail, **members)
     return make_response(body, MEDIA_TYPE, headers, status=PROBLEMS[name].status)
 
@@ -93,7 +93,7 @@ def problem_response(error: KvcoreError) -> Response:
         members["version"] = error.version  # a batch has no ETag for each operation
         headers = b'etag: "%s"\r\n' % error.version.encode()
 
-    return problem(name, detail, headers, **members)
+    return problem(name, detail, headers + NO_STORE, **members)
 
 
 def internal_error(key: str, error: BaseException) -> Response:

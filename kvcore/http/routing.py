@@ -44,6 +44,18 @@ def hide_key(path: str) -> str:
     return KEY_PATH if path.startswith(RAW_PREFIX) else path
 
 
+def is_options_check(scope: Any) -> bool:
+    """Return True for a health check with OPTIONS, as HAProxy sends by default, but not for a browser's preflight."""
+    is_options = scope["method"] == "OPTIONS" and b"access-control-request-method" not in dict(scope["headers"])
+    return is_options and normalize_path(scope["path"]) in ("/health", "/health/live", "/health/ready")
+
+
+def is_disguised(scope: Any) -> bool:
+    """Return True if a request leads to /admin or /metrics, but spells that segment otherwise, as `//%61dmin`."""
+    first_segment, _, _ = scope["path"].lstrip("/").partition("/")
+    return first_segment in ("admin", "metrics") and scope["raw_path"].split(b"/", 2)[1] != first_segment.encode()
+
+
 class RouteTable:
     """The routes of a Litestar application. `plugin_paths` are the paths that plugins have added to it."""
 

@@ -258,6 +258,7 @@ def test_a_malformed_request_gets_a_problem_document(
     response = send_raw(proxy.port, request_)
     assert (response.status, response.problem) == (status, problem)
     assert len(response.headers["x-request-id"]) == 32
+    assert response.headers.get_all("cache-control") == ["no-store"]
     assert len(node.requests) == before
 
 
