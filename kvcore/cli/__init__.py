@@ -19,6 +19,9 @@ _SERVER_COMMANDS: Final = {"config", "serve", "sqlite", "store", "worker"}
 
 def main() -> None:
     """Run `kvctl`. pip installs this command even without the extra that has its libraries."""
+    if sys.stderr is None:  # it is closed, so the next file or socket would get its descriptor
+        sys.stderr = open(os.devnull, "w", errors="replace")  # noqa: PTH123, SIM115 - it stays open
+
     libraries = ["pluggy", "rich", "typer"]
     if sys.version_info < (3, 14):
         libraries += ["backports", "backports.zstd"]

@@ -223,7 +223,8 @@ def import_keys(
     show(result, _format_import_summary(summary, dry_run=dry_run), as_json=as_json)
 
     if summary.failed:
-        print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with the reasons")
+        reasons = f"the reasons. The first is: {importer.first_reason}" if importer.first_reason else "the reasons"
+        print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with {reasons}")
     is_partial = file.endswith(".part")
     if is_partial:
         print_message(f"{file} is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`")

@@ -46,6 +46,18 @@ def open_output(path: Path, mode: str = "wb") -> IO[bytes]:
     return open(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))
 
 
+def open_to_append(path: Path) -> IO[bytes]:
+    """Open a file for appending, even if it is the file of stdout or stderr."""
+    # Opened again, a regular file would get a second position, so messages would overwrite the data. A socket cannot be
+    # opened at all, and neither can another user's pipe. Other pipes are opened again, because that makes them block.
+    for descriptor in (2, 1):
+        with suppress(OSError):
+            is_same = os.path.samestat(path.stat(), os.fstat(descriptor))
+            if is_same and not (path.is_fifo() and os.access(path, os.W_OK)):
+                return open(descriptor, "ab", closefd=False)
+    return open_output(path, "ab")
+
+
 def replace_file(path: Path, data: bytes) -> None:
     """Write a whole file. Where a rename is possible, a crash leaves either the old or the new content.
 

@@ -381,5 +381,5 @@ def test_a_dry_run_copies_no_entries_if_the_token_may_not_write(auth_node: AuthN
     result = kvctl("import", file, "--dry-run", KVCORE_URL=auth_node.node.url, KVCORE_TOKEN=auth_node.tokens[name])
 
     assert result.exit_code == 1
-    assert ("the token does not allow this" in result.stderr) == (name not in WRITE_A)
+    assert result.stderr.startswith("kvctl: the token does not allow this") == (name not in WRITE_A)
     assert Path(f"{file}.dry-run.failed.jsonl").exists() == (name in WRITE_A)

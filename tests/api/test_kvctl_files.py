@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import socket
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -100,3 +102,35 @@ def test_a_read_only_mount_can_be_imported(shell: Shell) -> None:
             cd backups; kvctl import good; kvctl import bad 2>&1 | grep failed_line'
         grep broken bad.failed.jsonl
     """)
+
+
+@pytest.mark.parametrize(
+    "redirection", ["/dev/stderr 2>log", "/dev/fd/2 2>log", "log 2>log", "- >log", "/dev/stderr 2>&1 | cat >log"]
+)
+def test_no_message_overwrites_a_failed_entry(shell: Shell, redirection: str) -> None:
+    """The failed entries share a file with the messages."""
+    shell(f"""
+        kvctl export --prefix "$KEY" | cat - <(echo broken; echo broken) >bad
+        ! kvctl import bad --failed {redirection}
+        test "$(grep -c '^{{"failed_line".*}}$' log)" = 2
+    """)
+
+
+def test_an_import_needs_no_stderr(shell: Shell) -> None:
+    """The failed entries must not go to the file or the connection that gets the free descriptor."""
+    shell("""
+        kvctl export --prefix "$KEY" | cat - <(echo broken) >bad; cp bad before
+        ! kvctl import bad --failed /dev/stderr --json >summary 2>&-
+        grep '"written": *1' summary; cmp bad before
+    """)
+
+
+def test_failed_entries_can_go_to_a_socket(embedded: NodeProcess, key: str) -> None:
+    """The stderr of a systemd service is a socket, which cannot be opened by its name."""
+    entries = json.dumps({"key": key, "value": 1}).encode() + b"\nbroken\n"
+    command = ["kvctl", "import", "-", "--failed", "/dev/stderr", "--url", embedded.url]
+
+    journal, stderr = socket.socketpair()
+    with journal, stderr:
+        subprocess.run(command, input=entries, stdout=subprocess.DEVNULL, stderr=stderr.fileno(), check=False)
+        assert journal.recv(1000).startswith(b'{"failed_line": 2')

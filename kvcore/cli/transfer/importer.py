@@ -10,14 +10,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Final, Literal, TypeVar
 
 import msgspec
 
-from kvcore.cli.files import fsync_path, is_stream, open_output, replace_file, translate_write_errors
+from kvcore.cli.files import fsync_path, is_stream, open_to_append, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, parse_item
 from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.cli.transfer.request_size import count_bytes, create_request_size
@@ -248,6 +248,7 @@ class Importer:
         self.summary = progress.summary if progress else ImportSummary()
         self._resume_offset = self.summary.read
 
+        self.first_reason = ""
         self._failed_stream: IO[bytes] | None = None
         if self._has_failed_file():
             if progress is None:
@@ -256,6 +257,8 @@ class Importer:
                 )
             # The entries after the saved progress are read again, so remove their failures to avoid duplicates.
             os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))
+            with suppress(OSError, ValueError, msgspec.MsgspecError), failed_path.open("rb") as file:  # it may be empty
+                self.first_reason = convert(json.loads(file.readline()), FailedEntry).reason
 
     def run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         """Import the file with `write`, and call `on_progress` after each batch.
@@ -266,7 +269,7 @@ class Importer:
         with ExitStack() as stack:
             if is_stream(self._failed_path):  # opened only once, because closing a pipe ends its reader
                 with translate_write_errors(self._failed_path):
-                    self._failed_stream = open_output(self._failed_path, "ab")
+                    self._failed_stream = open_to_append(self._failed_path)
                 stack.enter_context(self._failed_stream)
             return self._run(write, on_progress)
 
@@ -281,6 +284,7 @@ class Importer:
 
         def finish_batch(failures: list[tuple[Record, KvcoreError]]) -> None:
             if failures:
+                self.first_reason = self.first_reason or str(failures[0][1])
                 self._keep_failed(b"".join(_encode_failed_entry(record, str(error)) for record, error in failures))
             self._save_progress()
             on_progress(self.summary)
@@ -329,7 +333,7 @@ class Importer:
 
     def _keep_failed(self, lines: bytes) -> None:
         with translate_write_errors(self._failed_path), ExitStack() as stack:
-            file = self._failed_stream or stack.enter_context(open_output(self._failed_path, "ab"))
+            file = self._failed_stream or stack.enter_context(open_to_append(self._failed_path))
             file.write(lines)
             file.flush()
 

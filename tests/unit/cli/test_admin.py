@@ -216,6 +216,7 @@ def test_an_import_names_the_file_with_the_failed_lines(memory_node: MemoryNode,
     result = kvctl("import", path)
     assert result.exit_code == 1, result.output
     assert f"{path}.failed.jsonl" in result.stderr
+    assert json.loads(Path(f"{path}.failed.jsonl").read_bytes())["reason"] in result.stderr
     assert list(memory_node.entries) == ["a"]
     assert json.loads(Path(f"{path}.failed.jsonl").read_bytes())["line"] == "no"
 

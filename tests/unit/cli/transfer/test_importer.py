@@ -44,6 +44,7 @@ class ImportRunner:
         self.path = folder / "input.jsonl"
         self.failed = folder / "failed.jsonl"
         self.progress = folder / "progress"
+        self.first_reason = ""
         self._node = node
 
     def __call__(
@@ -60,7 +61,9 @@ class ImportRunner:
         import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
         with Source(str(self.path)) as source, make_client(self._node) as client:
             job = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
-            return job.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
+            summary = job.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
+        self.first_reason = job.first_reason
+        return summary
 
     def failures(self) -> list[int]:
         """Return the numbers of the failed lines."""
@@ -411,6 +414,20 @@ def test_a_failed_line_that_cannot_be_kept_ends_the_import(run: ImportRunner, tm
     assert summary.written == 2
     assert summary.failed == 1
     assert run.failures() == [2]
+
+
+def test_a_resumed_import_knows_the_first_reason(run: ImportRunner) -> None:
+    """The entry has failed before the interruption, and a later entry fails for another reason."""
+
+    def interrupt(_: ImportSummary) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run(b'{"value": 1}\n' + lines(1500) + b"no\n", on_progress=interrupt)
+    run(resume=True)
+
+    first, second = (json.loads(line)["reason"] for line in run.failed.read_bytes().splitlines())
+    assert run.first_reason == first != second
 
 
 def test_an_import_resumes_only_with_the_same_file_and_options(node: MemoryNode, run: ImportRunner) -> None:
