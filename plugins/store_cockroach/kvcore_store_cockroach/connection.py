@@ -128,6 +128,8 @@ class Connection(AsyncConnection[TupleRow]):
     """PostgreSQL's system identifier and timeline. Each is 0 if the server does not reveal it."""
     is_in_own_pool = False
     is_behind_pooler = False
+    lacks_tls = False
+    """True if this is a connection over TCP in plain text, although a file for TLS is configured."""
     skipped_standby = False
     """True if somebody cancelled a commit on this connection while it waited for the synchronous standby.
 
@@ -403,6 +405,8 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     except UnicodeError as error:
         raise psycopg.OperationalError(f"failed to resolve host {address.host!r}: {error}") from error
 
+    is_tcp = bool(connection.pgconn.hostaddr)
+    connection.lacks_tls = target.expects_tls and is_tcp and not connection.pgconn.ssl_in_use
     connection.address = address
     connection.opened_at = time.monotonic()
     connection.templates = {}

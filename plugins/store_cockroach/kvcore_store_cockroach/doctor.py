@@ -14,7 +14,7 @@ from psycopg.sql import Identifier
 from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
-from kvcore_store_cockroach.errors import CHANGED_TABLE, NO_FREE_CONNECTION, StandbyError, classify_error
+from kvcore_store_cockroach.errors import CHANGED_TABLE, NO_FREE_CONNECTION, PLAIN_TEXT, StandbyError, classify_error
 from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -223,6 +223,11 @@ class _Doctor:
 
     async def _check_database(self, connection: Connection) -> None:
         self._set_table_placeholders(connection.schema, connection.server)
+
+        if connection.lacks_tls:
+            evidence = "libpq goes on without TLS if the server offers none, or if it cannot use a file"
+            remedy = 'set {tls} to "verify-full", which refuses plain text and shows the reason'
+            self._add_finding("warning", "database", PLAIN_TEXT, evidence, remedy)
 
         started_at = time.time()
         ((server_ms,),) = await connection.run("now")

@@ -21,6 +21,7 @@ CHANGED_TABLE: Final = (
 )
 MIGRATE_REMEDY: Final = "run `kvctl store migrate`, or read its error if it has already run"
 IDLE_REMEDY: Final = "if the link is slow or this node is busy, raise store.deadline_s"
+PLAIN_TEXT: Final = "a connection is plain text, although a file for TLS is configured"
 NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
 """Matches the message of a server or pooler that is at its connection limit. A failed login has no SQLSTATE."""
 

@@ -25,7 +25,7 @@ from psycopg.types.numeric import Int8
 
 from kvcore.plugin import IdentityTracker, ServerState, StoreIdentity, UnavailableError, derive_store_id
 from kvcore_store_cockroach.connection import Connection, connect, connect_to_primaries, time_limit
-from kvcore_store_cockroach.errors import StandbyError, WrongServerError, classify_error, format_error
+from kvcore_store_cockroach.errors import PLAIN_TEXT, StandbyError, WrongServerError, classify_error, format_error
 from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import ServerAddress, Target
@@ -67,6 +67,7 @@ class Servers:
         self._tracker = tracker
         self._in_use = in_use
         self._is_closed = False
+        self._has_logged_plain_text = False
         self._chosen: Connection | None = None  # the last connection that `admit` has allowed
         self._replies: dict[ServerAddress, _Reply] = {}
         self._survey: asyncio.Task[None] | None = None
@@ -117,6 +118,10 @@ class Servers:
         Raises:
             psycopg.Error: The server has been replaced, has a schema that cannot be used, or does not reply.
         """
+        if connection.lacks_tls and not self._has_logged_plain_text:
+            self._has_logged_plain_text = True
+            logger.warning("database server %s: %s. `kvctl doctor` says what to do", connection.address, PLAIN_TEXT)
+
         async with time_limit(self._settings):
             await identify(connection)
 

@@ -32,6 +32,7 @@ _DEFAULTS: Final = {
 }
 # libpq need not look for a primary, because `connect` recognises standbys itself.
 _REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}
+_TLS_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir")
 _SOCKET_FOLDERS: Final = ("/var/run/postgresql", "/tmp")  # noqa: S108 - the defaults of PostgreSQL
 _URL_PARAMETERS: Final[dict[str, tuple[str, ...] | None]] = {
     **{option.keyword.decode(): None for option in Conninfo.parse(b"") if option.keyword != b"service"},
@@ -76,6 +77,8 @@ class Target(msgspec.Struct, frozen=True):
     schema: str | None
     has_pooler: bool
     """True if the URL says that it leads to a pooler. Otherwise each connection finds that out."""
+    expects_tls: bool
+    """True if a setting, the URL or PGSSLROOTCERT names a file for TLS, and TLS is not turned off."""
 
     @classmethod
     def from_settings(cls, settings: PgwireSettings) -> Target:
@@ -114,6 +117,7 @@ class Target(msgspec.Struct, frozen=True):
         parameters |= url_parameters | _REQUIRED
         _check_tls(settings, url_parameters, parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
+        expects_tls = parameters["sslmode"] != "disable" and any(map(parameters.get, _TLS_FILES))
 
         # libpq gives up TLS if it may not look for its default certificate, but it ignores a file that does not exist.
         if not parameters["sslcert"] and _is_default_certificate_forbidden():
@@ -132,7 +136,7 @@ class Target(msgspec.Struct, frozen=True):
             # that is bundled with the driver does not know where this system has it.
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
 
-        return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler)
+        return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler, expects_tls)
 
     def parameters_for(self, host: str, ip: str = "") -> dict[str, Any]:
         """Return the parameters for one server, given as `host` or `host:port`."""

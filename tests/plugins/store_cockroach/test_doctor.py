@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -189,6 +190,49 @@ def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
 @postgresql_only
 @local_only
 @pytest.mark.servers
+@pytest.mark.parametrize(
+    ("query", "settings", "warns"),
+    [
+        ("", {"tls_cert_file": "client.crt", "tls_key_file": "public.key"}, True),
+        ("", {"tls_cert_file": "client.crt"}, True),
+        ("sslcert=client.crt&sslkey=public.key", {}, True),
+        ("sslrootcert=other.crt", {}, True),
+        ("", {"tls_cert_file": "client.crt", "tls_key_file": "client.key"}, False),
+        ("", {"tls": "disable", "tls_ca_file": "ca.crt"}, False),
+        ("sslmode=allow", {}, False),
+    ],
+)
+async def test_plain_text_despite_a_tls_file_is_reported_once(
+    tls_settings: CockroachSettings,
+    certificates: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    *,
+    query: str,
+    settings: dict[str, Any],
+    warns: bool,
+) -> None:
+    """With `prefer`, libpq drops TLS if it cannot use a file, such as a key that others may read. The store works."""
+    shutil.copytree(certificates, tmp_path, dirs_exist_ok=True)
+    shutil.copy(tmp_path / "client.key", tmp_path / "public.key")
+    (tmp_path / "client.key").chmod(0o600)
+    (tmp_path / "public.key").chmod(0o644)
+    monkeypatch.chdir(tmp_path)
+
+    await migrate(tls_settings)
+    host = tls_settings.hosts[0]
+    url = f"postgres://{tls_settings.username}@{host},{host.replace('127.0.0.1', 'localhost')}/{tls_settings.database}"
+    both_names = CockroachSettings(url=Secret(f"{url}?{query}"), password=tls_settings.password, **settings)
+
+    async with open_store(both_names) as store:
+        await asyncio.gather(*(store.get(["a"]) for _ in range(20)))
+    findings = (await diagnose(both_names)).findings
+
+    assert caplog.text.count("plain text") == warns
+    assert [finding.level for finding in findings if "plain text" in finding.summary] == ["warning"] * warns
+
+
 async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings, tmp_path: Path) -> None:
     """The certificate must be of a trusted authority and for the host name; the file of authorities may be replaced."""
     await migrate(tls_settings)
