@@ -75,6 +75,7 @@ nav:
   - Deploy:
       - docs/deploy/README.md
       - docs/deploy/production.md
+      - docs/deploy/container.md
       - docs/deploy/local.md
       - docs/deploy/compose.md
       - docs/deploy/bare-machines.md
@@ -83,6 +84,7 @@ nav:
       - docs/deploy/azure.md
       - docs/deploy/gcp.md
       - docs/deploy/nginx.md
+      - docs/deploy/proxies.md
       - docs/deploy/tls.md
       - docs/deploy/capacity.md
       - docs/deploy/zones.md

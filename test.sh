@@ -49,7 +49,7 @@ case "$* " in
 "run -e py3"??" " | "run -e lowest " | "run -e newest ") downloads='' ;;
 *--slow*)
     programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
-    programs="$programs pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
+    programs="$programs pgbouncer:pgbouncer haproxy:haproxy wrk:wrk ccache:ccache cc:gcc mvn:maven"
     programs="$programs /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
     programs="$programs php:php-cli /usr/share/doc/php-redis:php-redis ruby:ruby /usr/share/doc/ruby-redis:ruby-redis"
     programs="$programs /usr/share/doc/ruby-activesupport:ruby-activesupport"

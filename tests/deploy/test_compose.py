@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -16,12 +17,14 @@ import yaml
 
 from deploy.compose import prepare
 from deploy.compose.certificate import read_certificate
+from deploy.servers.ports import free_port
 from deploy.servers.rabbitmq import _MAX_LOG_BYTES
 from kvcore import __version__
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
 from kvcore.registry import load_plugins
 from kvcore.system.environment import NOT_SETTINGS
+from tests.deploy.fake_node import FakeNode
 from tests.support.fixtures import require_tool
 
 ROOT: Final = Path(__file__).parents[2]
@@ -516,3 +519,16 @@ def test_a_backup_leaves_out_only_the_files_of_the_stack(tmp_path: Path, databas
     folder = tmp_path / "new/kvcore"
     restored = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
     assert restored == of_plugins | ({"ca.crt"} if database == "postgres" else set())
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [("KVCORE_HTTP__PORT", "{port}"), ("KVCORE_WORKER__PORT", "{port}"), ("kvcore_http__port", '"{port}"')],
+)
+def test_the_health_check_of_the_image_follows_the_port(variable: str, value: str) -> None:
+    """A hosting platform chooses the port. `docker run --env-file` keeps quotation marks."""
+    script = COMPOSE / "image/is_ready.py"
+    with FakeNode() as node:
+        environment = {"kvcore_http__port": str(free_port()), variable: value.format(port=node.address.split(":")[1])}
+        subprocess.run([sys.executable, "-I", script], env=environment, check=True)
+        assert [request.line for request in node.requests] == [b"GET /health/ready HTTP/1.1"]

@@ -6,13 +6,19 @@ prints the reason, which `docker inspect` shows.
 """
 
 import http.client
+import os
 import sys
 from http import HTTPStatus
 
-PORTS = (8000, 8001)
-"""The port of a node, and the port of a worker."""
 
-for port in PORTS:
+def read_port(variable: str, default: int) -> int:
+    """Return the port in an environment variable. As in kvcore, its name may be in lower case, and its value quoted."""
+    value = os.environ.get(variable) or os.environ.get(variable.lower(), "")
+    digits = value.strip("\"' ")
+    return int(digits) if digits.isdecimal() else default
+
+
+for port in (read_port("KVCORE_HTTP__PORT", 8000), read_port("KVCORE_WORKER__PORT", 8001)):
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=8)
     try:
         connection.request("GET", "/health/ready")
