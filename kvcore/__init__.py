@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.5.3"
+__version__ = "0.5.4"
 __all__ = ("__version__",)

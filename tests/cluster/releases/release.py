@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.5.2"
-PREVIOUS_COMMIT: Final = "e84b4b9c5e7f8497e9589c1688ef2871ded66455"
+PREVIOUS_VERSION: Final = "0.5.3"
+PREVIOUS_COMMIT: Final = "091202cd42bcf6b3624dc2281e2ef2a8d12b16c1"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
