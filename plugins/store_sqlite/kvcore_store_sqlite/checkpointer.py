@@ -39,7 +39,6 @@ class Checkpointer:
 
     This class checks no file itself. So call its methods only between transactions, after a check that no file was
     replaced or truncated. If a later check fails, call `interrupt`. A method raises `OSError` if a flush has failed.
-    Commits then run no checkpoint until the next `schedule`, because they would again leave pages without a flush.
     """
 
     def __init__(self, writer: apsw.Connection, connection: apsw.Connection, file: int, close_last: ExitStack) -> None:
@@ -102,7 +101,6 @@ class Checkpointer:
         try:
             os.fsync(self._file)
         except OSError as error:
-            self._writer.wal_autocheckpoint(0)
             self._forget_copied_pages(error)
             raise
         self._flushed_state = state

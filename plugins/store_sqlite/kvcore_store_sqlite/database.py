@@ -169,6 +169,7 @@ class DatabaseFile:
             logger.warning("%s remains, and may have the latest writes: keep it with the database", self._wal)
 
     def _report_failed_checkpoint(self, error: Exception) -> None:
+        self.writer.wal_autocheckpoint(0)  # until `schedule`, because a commit's checkpoint may leave pages unflushed
         problem = f"checkpoints fail, so new writes are only in the -wal file, which grows: {describe_error(error)}"
         if not self.checkpoint_problem:
             logger.error("%s", problem)

@@ -1,7 +1,7 @@
 """The purge: frees expired values and removes old rows. It finds both through indexes."""
 
 import time
-from itertools import product
+from itertools import chain, product, repeat
 from math import ceil
 from typing import Final
 
@@ -15,7 +15,8 @@ from kvcore_store_sqlite.sql import statement
 _PURGE_S: Final = 0.1
 _MAX_PURGE_BYTES: Final = 16 << 20
 """A purge stops after this many bytes of keys and values, because SQLite must read a value to free its pages."""
-_MAX_STEP_ROWS: Final = 64  # up to 0.2 s on a cloud's SSD. Smaller steps would wait for the GIL too often
+_STEP_ROWS: Final = (16, 32, 64)  # up to 0.2 s on a cloud's SSD. Smaller steps would wait for the GIL too often
+_LONG_STEP_ROWS: Final = (2, 4, 8)
 _MAX_STEP_BYTES: Final = 512 << 10
 _QUERIES: Final = (*product(("expired", "purge"), TABLES), ("purge_fences", ""), ("purge_results", ""))
 
@@ -47,20 +48,21 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
     # All writes wait for a purge, and a row that is not in memory takes milliseconds. So check the time in small steps.
     stop_at = time.monotonic() + _PURGE_S
     removed = removed_bytes = 0
-    must_stop = False
     for name, table in _QUERIES:
-        max_rows = 1  # a row with a long key can need a hundred pages, so the steps begin small, and double
-        while not must_stop:
-            max_rows = min(2 * max_rows, _MAX_STEP_ROWS, limit - removed)
+        sizes = _LONG_STEP_ROWS if table == LONG_ENTRIES else _STEP_ROWS
+        for step_rows in chain(sizes, repeat(max(sizes))):
+            max_rows = min(step_rows, limit - removed)
             max_bytes = min(_MAX_STEP_BYTES, _MAX_PURGE_BYTES - removed_bytes)
             rows, size_bytes = run_step(name, table, max_rows, max_bytes)
 
             removed += rows
             removed_bytes += size_bytes
             is_late = rows > 0 and time.monotonic() >= stop_at  # even the slowest purge must remove something
-            must_stop = is_late or removed == limit or removed_bytes >= _MAX_PURGE_BYTES
+            if is_late or removed == limit or removed_bytes >= _MAX_PURGE_BYTES:
+                changelog.append(connection, record)
+                return PurgeResult(removed, more=True)
             if rows < max_rows and size_bytes < max_bytes:
                 break
 
     changelog.append(connection, record)
-    return PurgeResult(removed, more=must_stop)
+    return PurgeResult(removed, more=False)

@@ -34,9 +34,9 @@ def scatter(count: int, *, key_bytes: int = 40, value_bytes: int | None = 200, l
     return mutations
 
 
-def adjacent(count: int) -> list[Mutation]:
+def adjacent(count: int, prefix: str = "a/") -> list[Mutation]:
     """Return keys that have expired first, and that share a few pages."""
-    return [Mutation(f"a/{number:04}", Entry(version_at(1), b"1", expires_at_ms=1)) for number in range(count)]
+    return [Mutation(f"{prefix}{number:04}", Entry(version_at(1), b"1", expires_at_ms=1)) for number in range(count)]
 
 
 async def write(path: Path, mutations: Sequence[Mutation]) -> None:
@@ -69,6 +69,7 @@ async def time_purges(disk: Disk, path: Path, monkeypatch: pytest.MonkeyPatch) -
         pytest.param(lambda: scatter(30, value_bytes=200_000), 60, id="large values"),
         pytest.param(lambda: scatter(40, key_bytes=20_000, live_keys=3), 80, id="long keys"),
         pytest.param(lambda: adjacent(520) + scatter(1000), 3040, id="quick rows first"),
+        pytest.param(lambda: adjacent(62, "a" * 400) + scatter(200, key_bytes=2000), 524, id="quick long rows first"),
     ],
 )
 async def test_a_purge_ends_after_about_a_tenth_of_a_second(

@@ -7,12 +7,13 @@ import logging
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import apsw
 import pytest
 
+from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore_store_sqlite import SqliteSettings, database
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
@@ -158,6 +159,21 @@ async def test_commits_copy_nothing_until_a_flush_succeeds(scene: Scene) -> None
     await scene.store.apply([Mutation("after the fault", LARGE)])
     assert count_waiting_pages(scene.path) == 0
     await scene.assert_nothing_is_lost()
+
+
+async def test_a_backup_may_begin_after_the_warning(scene: Scene) -> None:
+    """The guide advises that backup. Its reader would cut short the checkpoint of the next commit."""
+    scene.reader.close()
+    scene.is_failing = True
+    with suppress(UnavailableError):  # SQLite ignores the error of its checkpoint, but the driver raises it
+        await scene.store.apply([Mutation("large", LARGE)])
+    await scene.store.purge(ZERO, 1)
+    assert scene.store.warnings()
+
+    scene.actions.clear()
+    with closing(begin_reading(scene.path)):
+        await scene.store.apply([Mutation("during the backup", SMALL)])
+    assert not scene.actions
 
 
 async def test_the_warning_stays_until_a_checkpoint_has_worked(scene: Scene) -> None:
