@@ -47,13 +47,12 @@ def open_output(path: Path, mode: str = "wb") -> IO[bytes]:
 
 
 def open_to_append(path: Path) -> IO[bytes]:
-    """Open a file for appending, even if it is the file of stdout or stderr."""
-    # Opened again, a regular file would get a second position, so messages would overwrite the data. A socket cannot be
-    # opened at all, and neither can another user's pipe. Other pipes are opened again, because that makes them block.
+    """Open a file for appending. Share the descriptor of stderr or stdout if opening their file again would fail."""
     for descriptor in (2, 1):
         with suppress(OSError):
-            is_same = os.path.samestat(path.stat(), os.fstat(descriptor))
-            if is_same and not (path.is_fifo() and os.access(path, os.W_OK)):
+            # A regular file could be opened, but would get a second position, so messages would overwrite the data.
+            must_share = path.is_file() or path.is_socket() or not os.access(path, os.W_OK)
+            if must_share and os.path.samestat(path.stat(), os.fstat(descriptor)):
                 return open(descriptor, "ab", closefd=False)
     return open_output(path, "ab")
 

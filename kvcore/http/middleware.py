@@ -34,7 +34,7 @@ from kvcore.http.monitor import REFUSALS, RequestMonitor
 from kvcore.http.problems import internal_error, problem, problem_response, shutdown_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import NO_STORE, Response, asgi_headers, build_common_headers
-from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key, is_disguised, is_options_check
+from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key, is_options_check
 from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED, TOKEN_NAME
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.memory import MemoryClaim
@@ -166,7 +166,8 @@ class Middleware:
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
 
-        if is_disguised(scope):
+        first_segment, _, _ = scope["path"].lstrip("/").partition("/")
+        if first_segment in ("admin", "metrics") and scope["raw_path"].split(b"/", 2)[1] != first_segment.encode():
             detail = "spell /admin and /metrics with one slash and no percent-encoding, so that proxies can block them"
             return problem("no-such-resource", detail)
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
@@ -258,6 +259,7 @@ class _Sender:
         self._send = send
         self._request_id = request_id
         self._cors_headers = cors_headers
+        self._is_options_check = is_options_check(server_scope)  # now, because Litestar shortens the path of a mount
         self._has_ended = False
 
     async def __call__(self, message: Message) -> None:
@@ -266,7 +268,7 @@ class _Sender:
                 await self._send(message)
             return
 
-        is_passed_check = message["status"] == 200 and is_options_check(self._scope)
+        is_passed_check = self._is_options_check and message["status"] == 200
         if is_passed_check:
             message = {"type": "http.response.start", "status": 204, "headers": [(b"allow", b"GET, HEAD, OPTIONS")]}
 

@@ -69,6 +69,9 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
     # the query in `raw_path`.
     target = scope.get("raw_path") or quote(scope["path"]).encode()
     full_path, _, _ = target.partition(b"?")
+    root = scope.get("root_path", "").encode()
+    if root.endswith(b"/") and full_path.startswith(root + b"/"):  # with `--root-path /`, uvicorn doubles the slash
+        full_path = full_path.replace(root + b"/", root, 1)
     # If kvcore is mounted at `/store`, the path `/store/kv/a` gives `/store` and `/kv/a`.
     prefix, raw_path = _split_path(scope, full_path)
 

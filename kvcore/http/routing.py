@@ -50,12 +50,6 @@ def is_options_check(scope: Any) -> bool:
     return is_options and normalize_path(scope["path"]) in ("/health", "/health/live", "/health/ready")
 
 
-def is_disguised(scope: Any) -> bool:
-    """Return True if a request leads to /admin or /metrics, but spells that segment otherwise, as `//%61dmin`."""
-    first_segment, _, _ = scope["path"].lstrip("/").partition("/")
-    return first_segment in ("admin", "metrics") and scope["raw_path"].split(b"/", 2)[1] != first_segment.encode()
-
-
 class RouteTable:
     """The routes of a Litestar application. `plugin_paths` are the paths that plugins have added to it."""
 

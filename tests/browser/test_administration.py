@@ -64,6 +64,14 @@ def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory
 
 
 @pytest.mark.slow
+def test_the_address_may_end_with_two_slashes(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """A node refuses `//admin`, so the console must not repeat the extra slash."""
+    console = open_console(node.url)
+    console.page.goto(f"{node.url}//#settings")
+    expect(console.page.get_by_role("main")).to_contain_text("cache.backend")
+
+
+@pytest.mark.slow
 def test_settings_are_grouped_and_readable(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Each setting has its value with a unit, and its source. The filter searches names and descriptions."""
     console = open_console(node.url, "settings")

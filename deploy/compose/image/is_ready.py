@@ -14,7 +14,7 @@ from http import HTTPStatus
 def read_port(variable: str, default: int) -> int:
     """Return the port in an environment variable. As in kvcore, its name may be in lower case, and its value quoted."""
     value = os.environ.get(variable) or os.environ.get(variable.lower(), "")
-    digits = value.strip("\"' ")
+    digits = value.strip().strip("\"'")
     return int(digits) if digits.isdecimal() else default
 
 

@@ -405,7 +405,7 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     except UnicodeError as error:
         raise psycopg.OperationalError(f"failed to resolve host {address.host!r}: {error}") from error
 
-    is_tcp = bool(connection.pgconn.hostaddr)
+    is_tcp = bool(connection.pgconn.hostaddr)  # a Unix socket has no IP address
     connection.lacks_tls = target.expects_tls and is_tcp and not connection.pgconn.ssl_in_use
     connection.address = address
     connection.opened_at = time.monotonic()

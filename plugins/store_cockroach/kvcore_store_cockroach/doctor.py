@@ -225,7 +225,7 @@ class _Doctor:
         self._set_table_placeholders(connection.schema, connection.server)
 
         if connection.lacks_tls:
-            evidence = "libpq goes on without TLS if the server offers none, or if it cannot use a file"
+            evidence = "the sslmode allows plain text, as `prefer` does if the server has no TLS, or a file is unusable"
             remedy = 'set {tls} to "verify-full", which refuses plain text and shows the reason'
             self._add_finding("warning", "database", PLAIN_TEXT, evidence, remedy)
 

@@ -71,8 +71,7 @@ class DatabaseFile:
                 self.reader = stack.enter_context(
                     closing(apsw.Connection(str(real_path), flags=apsw.SQLITE_OPEN_READONLY))
                 )
-                # SQLite opens the WAL at the first read. Read now, so that the reader has the WAL open even if somebody
-                # removes the file later.
+                # SQLite opens the WAL at the first read, so read now, before anybody can remove that file.
                 self.reader.pragma("schema_version")
 
                 self._files = OpenFiles(path, file, self.writer)
@@ -146,11 +145,10 @@ class DatabaseFile:
             return
         except (apsw.Error, OSError) as error:
             self._report_failed_checkpoint(error)
-            return
-
-        if self.checkpoint_problem:
-            logger.info("checkpoints work again")
-            self.checkpoint_problem = ""
+        else:
+            if self.checkpoint_problem:
+                logger.info("checkpoints work again")
+                self.checkpoint_problem = ""
 
     def truncate_wal(self) -> None:
         """Try to free the space of the write-ahead log. Call this outside a transaction."""
@@ -196,8 +194,7 @@ class DatabaseFile:
 
     def _skip_unsafe_checkpoint(self) -> None:
         """Skip SQLite's checkpoint on close if a file was replaced or truncated, since it would mix two databases."""
-        if not self._can_checkpoint():
-            self.writer.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        self.writer.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._can_checkpoint())
 
     def _can_checkpoint(self) -> bool:
         """Return True if it is safe to move the WAL into the database file. Call this outside a transaction."""

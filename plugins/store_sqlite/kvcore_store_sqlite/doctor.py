@@ -18,8 +18,8 @@ async def diagnose(settings: SqliteSettings) -> Diagnosis:
 async def _check_database(settings: SqliteSettings) -> Finding:
     subject = f"database {Path(settings.path).absolute()}"  # noqa: ASYNC240 - as below
     try:
-        if not os.path.exists(settings.path):  # noqa: ASYNC240, PTH110 - nothing else runs; see `check_access`
-            check_access(Path(settings.path), os.W_OK | os.X_OK)
+        if not os.path.exists(settings.path):  # noqa: ASYNC240, PTH110 - nothing else runs; `Path` may raise
+            check_access(Path(settings.path), must_write=True)
             return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
 
         if pending_migrations(settings):

@@ -35,11 +35,12 @@ def path_error(path: Path, reason: str) -> SettingsError:
     return SettingsError(f"store.sqlite.path: {path}: {reason}")
 
 
-def check_access(path: Path, mode: int = os.X_OK) -> None:
-    """Raise SettingsError if this user may not enter a file's folder. `Path.exists` would raise, or return False."""
+def check_access(path: Path, *, must_write: bool = False) -> None:
+    """Raise SettingsError unless this user may enter a file's folder and, with `must_write`, write to it."""
     folder = next(filter(os.path.isdir, Path(os.path.realpath(path)).parents))
-    if not os.access(folder, mode):
-        raise path_error(path, f"this user lacks access to {folder}; run kvctl as its owner, or change its owner")
+    may_enter = os.path.isdir(f"{folder}/.")  # noqa: PTH112 - `Path` drops the dot, and `access` ignores capabilities
+    if not may_enter or (must_write and not os.access(folder, os.W_OK, effective_ids=True)):
+        raise path_error(path, f"this user lacks permissions on {folder}; run kvctl as its owner, or change its owner")
 
 
 @contextmanager

@@ -274,5 +274,5 @@ async def test_a_folder_without_access_is_named(tmp_path: Path, mode: int, comma
 
     output = done.stdout + done.stderr
     assert done.returncode == 1
-    assert "lacks access" in output or "correct the permissions" in output
+    assert "lacks permissions" in output or "correct the permissions" in output
     assert "Traceback" not in output

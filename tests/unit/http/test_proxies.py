@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from typing import Any
 
 import httpx
 import pytest
-from litestar import Response, get
+from litestar import Response, asgi, get
 from litestar.exceptions import HTTPException
+from litestar.response.base import ASGIResponse
+from litestar.types import Receive, Scope, Send
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.config import resolve
 from kvcore.http.app import build_app
+from kvcore.http.mounting import serve_mounted
 from kvcore.node.runtime import Node, open_node
 from kvcore.registry import load_plugins
 from tests.api.calls import exchange, request
-from tests.unit.http.test_plugin_routes import serve
+from tests.unit.http.test_plugin_routes import open_app, serve
 
 PREFLIGHT = {"origin": "https://app.example.com", "access-control-request-method": "GET"}
 
@@ -56,6 +60,35 @@ async def test_options_fails_when_get_would(served: tuple[Node, httpx.AsyncClien
         assert response.is_success == (phase == "ready")
     assert (await client.options(path, headers=PREFLIGHT)).status_code == 204
     assert (await client.options("/metrics")).status_code == 204
+
+
+async def test_a_mounted_application_keeps_its_own_health_path() -> None:
+    """Litestar passes `/sub/health` on as `/health/`."""
+
+    @asgi("/sub", is_mount=True, copy_scope=False)
+    async def mounted(scope: Scope, receive: Receive, send: Send) -> None:
+        await ASGIResponse(body=b"own")(scope, receive, send)
+
+    async with serve(mounted) as client:
+        assert (await client.options("/sub/health")).text == "own"
+
+
+@pytest.mark.parametrize(
+    ("root_path", "path", "status"),
+    [
+        ("/", "//metrics", 200),
+        ("/kvcore/", "/kvcore//metrics", 200),
+        ("/", "/metrics", 200),
+        ("/", "///metrics", 404),
+        ("/kvcore", "/kvcore//metrics", 404),
+    ],
+)
+async def test_a_root_path_may_end_with_a_slash(root_path: str, path: str, status: int) -> None:
+    """Uvicorn puts the root path before the path, even if that doubles the slash."""
+    async with open_app() as app:
+        mounted: Any = partial(serve_mounted, app)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(mounted, root_path=root_path)) as client:
+            assert (await client.get(f"http://localhost{path}")).status_code == status
 
 
 async def test_the_errors_of_a_plugin_may_not_be_cached() -> None:

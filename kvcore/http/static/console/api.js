@@ -113,7 +113,8 @@ export async function isValidToken(token) {
  * @param {string} target
  */
 export function resolveUrl(target) {
-  return new URL(`.${target}`, location.href).href;
+  const folder = location.pathname.replace(/\/+$/, "/"); // a node refuses //admin
+  return new URL(`.${target}`, location.origin + folder).href;
 }
 
 /**
