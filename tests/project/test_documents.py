@@ -211,7 +211,9 @@ def test_commands_exist(program: str, app: typer.Typer) -> None:
     invalid = []
     for name, line in find_mentions(rf"(?:^ *|[`/$(&] ?){program} ((?:\\\n|(?!&&)[^`\n#|>)\[$])+)"):
         command: Any = root
-        words = shlex.split(line.replace("\\\n", "").removesuffix(' "').rstrip(" .,;:)&"))
+        is_in_quotes = line.count("'") % 2 == 1  # as in `sh -c 'kvctl serve'`
+        arguments = line.rpartition("'")[0] if is_in_quotes else line
+        words = shlex.split(arguments.replace("\\\n", "").removesuffix(' "').rstrip(" .,;:)&"))
         if words[:1] == ["--url"]:  # it belongs to the command that follows
             words = words[2:] + words[:2]
         while words and words[0][0] != "-" and hasattr(command, "get_command"):
