@@ -117,7 +117,7 @@ class Middleware:
     def _prepare_scope(self, scope: Any) -> Any:
         """Return the scope for Litestar.
 
-        HEAD becomes GET, unless the path has a handler for HEAD, and so does a health check with OPTIONS. The server
+        A health check with OPTIONS becomes GET. So does HEAD, unless the path has a handler for HEAD. The server
         and `_Sender` still need to see the real method to leave out the body, so these cases make a copy.
         """
         scope["path"] = hide_key(scope["path"])

@@ -1,8 +1,8 @@
 """Keeps checkpoints from losing or stalling writes when a reader, such as a backup, holds them back.
 
-A checkpoint copies the write-ahead log (WAL) into the database file: https://www.sqlite.org/wal.html#concurrency. If it
-does not reach the end of the WAL, SQLite counts its pages as copied without a flush, and later reuses their place, even
-if the disk has failed to write them. So this module flushes such pages, and resets that count if the flush fails.
+A checkpoint copies the write-ahead log (WAL) into the database file: https://www.sqlite.org/wal.html#concurrency.
+SQLite keeps a count of the copied pages, and later overwrites those pages in the WAL. But SQLite flushes only a
+checkpoint that reaches the end of the WAL. So this module flushes the others, and resets the count if a flush fails.
 
 When a long reader ends, the next commit would copy all that was written meanwhile, which can take seconds. So a second
 connection copies in *rounds*, which get shorter, because each copies what was written during the previous round. Then
@@ -10,7 +10,7 @@ the commits get the checkpoints back, because SQLite reuses the WAL only after a
 
 * The *writer* is whichever thread has the write connection. Only the writer calls the public methods.
 * The *round's thread* starts the copy, and flushes the database file until the copy has ended. If a flush fails, it
-  stops the copy and resets the count. It never uses the write connection, and the writer flushes nothing meanwhile.
+  stops the copy and resets the count. It never uses the write connection. Meanwhile `flush_copied_pages` does nothing.
 * The *copy's thread* runs one checkpoint on the second connection, and nothing else.
 """
 
@@ -80,9 +80,9 @@ class Checkpointer:
             return
 
         ended_round, self._round = self._round, None
-        was_held_back = ended_round.result()  # raises the error of a failed flush
+        was_held_back = ended_round.result()  # raises if a flush has failed; commits then copy nothing until `schedule`
 
-        # If the rounds fail, or do not gain on the writes, only the commits can keep the WAL from growing forever.
+        # Go on only while a reader holds the rounds back or they gain on the writes, or the WAL could grow forever.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         needs_round = was_held_back or pages - copied_pages < self._round_pages
         self.schedule(pages - copied_pages if needs_round else 0)
@@ -92,7 +92,7 @@ class Checkpointer:
         if self._round is not None and not self._round.done():
             return  # Linux reports an error once to each descriptor, so a flush here could hide it from the round
 
-        # The count alone would not show a new checkpoint, because it begins again whenever the WAL does.
+        # Flush each checkpoint only once. The count restarts with the WAL, so compare the time of the file too.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         state = (copied_pages, os.fstat(self._file).st_mtime_ns)
         if copied_pages in (0, pages) or state == self._flushed_state:  # SQLite flushes a complete checkpoint itself
@@ -112,11 +112,11 @@ class Checkpointer:
             self._must_shrink = wal_bytes > self._max_wal_bytes
 
             # SQLite truncates the WAL only at the first commit after a complete checkpoint, and no client may write for
-            # hours. So make a commit that changes nothing, unless a reader has held back the checkpoint.
-            pages, copied_pages = self._writer.wal_checkpoint()
-            self.flush_copied_pages()
-            if copied_pages == pages:
+            # hours. So make a commit that changes nothing. RESTART fails if a reader would make that commit useless.
+            with suppress(apsw.BusyError):
+                self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_RESTART)
                 self._writer.pragma("user_version", self._writer.pragma("user_version"))
+            self.flush_copied_pages()
 
     def interrupt(self) -> None:
         """Make a running round stop before its next page. A later checkpoint copies its pages again."""

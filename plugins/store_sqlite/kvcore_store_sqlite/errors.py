@@ -23,7 +23,7 @@ _REASONS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
     ),
     (
         (apsw.CantOpenError, apsw.PermissionsError, apsw.ReadOnlyError, apsw.AuthError),
-        "the file cannot be opened for writing: correct the permissions of the file and its folder",
+        "the file cannot be opened for writing: correct the permissions of the folder and its files",
     ),
     ((apsw.NotADBError,), "the file is not an SQLite database. If it was one, run `kvctl sqlite repair`"),
     (DAMAGE_ERRORS, f"the database is damaged: {REPAIR}"),

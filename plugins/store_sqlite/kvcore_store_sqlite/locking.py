@@ -37,10 +37,10 @@ def path_error(path: Path, reason: str) -> SettingsError:
 
 def check_access(path: Path, *, must_write: bool = False) -> None:
     """Raise SettingsError unless this user may enter a file's folder and, with `must_write`, write to it."""
-    folder = next(filter(os.path.isdir, Path(os.path.realpath(path)).parents))
+    folder = next(filter(os.path.isdir, Path(os.path.realpath(path)).parents), "/")
     may_enter = os.path.isdir(f"{folder}/.")  # noqa: PTH112 - `Path` drops the dot, and `access` ignores capabilities
     if not may_enter or (must_write and not os.access(folder, os.W_OK, effective_ids=True)):
-        raise path_error(path, f"this user lacks permissions on {folder}; run kvctl as its owner, or change its owner")
+        raise path_error(path, f"this user lacks permissions on {folder}; it must own the data folder and its files")
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def open_locked(path: Path) -> Iterator[int]:
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        reason = f"cannot open it for writing ({error.strerror}); correct the permissions of the file and its folder"
+        reason = f"cannot open it for writing ({error.strerror}); correct the permissions of the folder and its files"
         raise path_error(path, reason) from error
 
     identity = _identity(os.fstat(file))

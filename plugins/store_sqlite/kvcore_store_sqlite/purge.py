@@ -15,7 +15,7 @@ from kvcore_store_sqlite.sql import statement
 _PURGE_S: Final = 0.1
 _MAX_PURGE_BYTES: Final = 16 << 20
 """A purge stops after this many bytes of keys and values, because SQLite must read a value to free its pages."""
-_STEP_ROWS: Final = (16, 32, 64)  # up to 0.2 s on a cloud's SSD. Smaller steps would wait for the GIL too often
+_STEP_ROWS: Final = (16, 32, 64)  # steps grow, because each waits for the GIL. 64 rows take 0.2 s on a cloud's SSD
 _LONG_STEP_ROWS: Final = (2, 4, 8)
 _MAX_STEP_BYTES: Final = 512 << 10
 _QUERIES: Final = (*product(("expired", "purge"), TABLES), ("purge_fences", ""), ("purge_results", ""))

@@ -247,6 +247,11 @@ async def test_a_backup_overwrites_nothing(path: Path, content: bytes) -> None:
     assert target.read_bytes() == content
 
 
+def test_the_root_folder_is_no_database() -> None:
+    """This path has no folder whose permissions could be checked."""
+    assert "the database / does not exist" in run("check", "--path", "/").stderr
+
+
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("mode", "command"),

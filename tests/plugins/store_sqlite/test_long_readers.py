@@ -292,6 +292,29 @@ async def test_an_idle_store_commits_nothing_beside_a_reader(
     await purge_until(store, lambda: wal.stat().st_size == 64 * MIB, "the WAL has its usual size")
 
 
+async def test_an_idle_store_stops_committing_beside_readers_that_overlap(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each checkpoint is complete, but one reader or another always uses the WAL, which keeps it from restarting."""
+    monkeypatch.setattr(checkpointer, "_WAL_STEP_BYTES", 8 * MIB)
+    wal = Path(f"{path}-wal")
+    (await write_during_a_read(store, path, count=5)).close()
+    size_bytes = wal.stat().st_size
+    await purge_until(store, lambda: wal.stat().st_size < size_bytes, "the WAL has begun to shrink")
+
+    reader = begin_reading(path)
+    written_at = []
+    for _ in range(20):
+        await store.purge(ZERO, 1)
+        with closing(reader):
+            reader = begin_reading(path)
+        written_at.append(wal.stat().st_mtime_ns)
+    reader.close()
+
+    assert len(set(written_at[-5:])) == 1
+    assert wal.stat().st_size == 64 * MIB
+
+
 AFTER_THE_MAIN_THREAD = """
 import asyncio, sys, threading
 from pathlib import Path
