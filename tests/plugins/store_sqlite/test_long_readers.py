@@ -272,15 +272,21 @@ async def test_a_failed_flush_stops_the_copy(copying: Copying, path: Path, monke
     assert copying.pages[False] > 4000
 
 
-async def test_an_idle_store_commits_nothing_beside_a_reader(
-    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The reader begins while the WAL shrinks, and stays. The shrinking goes on after that reader."""
+async def begin_shrinking(store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Let the store free the first of several steps of a large WAL. Return the path of the WAL."""
     monkeypatch.setattr(checkpointer, "_WAL_STEP_BYTES", 8 * MIB)
     wal = Path(f"{path}-wal")
     (await write_during_a_read(store, path, count=5)).close()
     size_bytes = wal.stat().st_size
     await purge_until(store, lambda: wal.stat().st_size < size_bytes, "the WAL has begun to shrink")
+    return wal
+
+
+async def test_an_idle_store_commits_nothing_beside_a_reader(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reader begins while the WAL shrinks, and stays. The shrinking goes on after that reader."""
+    wal = await begin_shrinking(store, path, monkeypatch)
 
     with closing(begin_reading(path)):
         await store.purge(ZERO, 1)  # only a commit can show the store that there is a reader
@@ -296,11 +302,7 @@ async def test_an_idle_store_stops_committing_beside_readers_that_overlap(
     store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each checkpoint is complete, but one reader or another always uses the WAL, which keeps it from restarting."""
-    monkeypatch.setattr(checkpointer, "_WAL_STEP_BYTES", 8 * MIB)
-    wal = Path(f"{path}-wal")
-    (await write_during_a_read(store, path, count=5)).close()
-    size_bytes = wal.stat().st_size
-    await purge_until(store, lambda: wal.stat().st_size < size_bytes, "the WAL has begun to shrink")
+    wal = await begin_shrinking(store, path, monkeypatch)
 
     reader = begin_reading(path)
     written_at = []
