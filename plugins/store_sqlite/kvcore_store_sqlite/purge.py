@@ -24,7 +24,7 @@ _QUERIES: Final = (*product(("expired", "purge"), TABLES), ("purge_fences", ""),
 def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: int) -> PurgeResult:
     """In the open transaction, free expired values and then remove old rows, up to `limit` in all."""
     # The time is written as 12 hex digits, as in a version, so that the two can be compared as text.
-    times = {"now": now_ms, "before": f"{before_ms:012x}"}
+    times: dict[str, int | str] = {"now": now_ms, "before": f"{before_ms:012x}"}
     record: dict[str, Version] = {}
 
     def run_step(name: str, table: str, max_rows: int, max_bytes: int) -> tuple[int, int]:
