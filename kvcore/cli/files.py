@@ -47,7 +47,7 @@ def open_output(path: Path, mode: str = "wb") -> IO[bytes]:
 
 
 def open_to_append(path: Path) -> IO[bytes]:
-    """Open a file for appending. If it is stderr or stdout, share that descriptor where a second would not work."""
+    """Open a file for appending. For stderr or stdout, share the descriptor unless reopening is safe."""
     for descriptor in (2, 1):
         with suppress(OSError):
             # A regular file could be opened, but would get a second position, so messages would overwrite the data.

@@ -82,7 +82,7 @@ class Checkpointer:
         ended_round, self._round = self._round, None
         was_held_back = ended_round.result()  # raises if a flush has failed; commits then copy nothing until `schedule`
 
-        # Go on only while a reader holds the rounds back or they gain on the writes, or the WAL could grow forever.
+        # Go on only if a reader has held back the round, or the backlog has shrunk. Otherwise the WAL would only grow.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         needs_round = was_held_back or pages - copied_pages < self._round_pages
         self.schedule(pages - copied_pages if needs_round else 0)
@@ -92,7 +92,7 @@ class Checkpointer:
         if self._round is not None and not self._round.done():
             return  # Linux reports an error once to each descriptor, so a flush here could hide it from the round
 
-        # Flush each checkpoint only once. The count restarts with the WAL, so compare the time of the file too.
+        # Flush each checkpoint only once. The count restarts with the WAL, so compare the file's mtime too.
         pages, copied_pages = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         state = (copied_pages, os.fstat(self._file).st_mtime_ns)
         if copied_pages in (0, pages) or state == self._flushed_state:  # SQLite flushes a complete checkpoint itself

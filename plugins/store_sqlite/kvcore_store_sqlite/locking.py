@@ -40,7 +40,7 @@ def check_access(path: Path, *, must_write: bool = False) -> None:
     folder = next(filter(os.path.isdir, Path(os.path.realpath(path)).parents), "/")
     may_enter = os.path.isdir(f"{folder}/.")  # noqa: PTH112 - `Path` drops the dot, and `access` ignores capabilities
     if not may_enter or (must_write and not os.access(folder, os.W_OK, effective_ids=True)):
-        raise path_error(path, f"this user lacks permissions on {folder}; it must own the data folder and its files")
+        raise path_error(path, f"this user lacks permissions on {folder}, and must own the data folder and its files")
 
 
 @contextmanager
