@@ -18,7 +18,7 @@ from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
 from kvcore.http.scope import TOKEN_NAME
 from kvcore.node.auth.authentication import check_grant, is_open_by_default, report_authenticator_bug
-from kvcore.node.runtime import Instance, Node
+from kvcore.node.instance import Instance, Node
 from kvcore.system.environment import is_loopback
 from kvcore.wire.validation.errors import InvalidRequestError
 

@@ -37,9 +37,9 @@ from kvcore.http.responses import NO_STORE, Response, asgi_headers, build_common
 from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key, is_options_check
 from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED, TOKEN_NAME
 from kvcore.http.sse import adapt_for_event_source
+from kvcore.node.instance import Instance
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
-from kvcore.node.runtime import Instance
 
 _CLIENT_CLOSED: Final = 499
 """The status in logs and metrics if the client has disconnected before the response, as in NGINX."""

@@ -9,8 +9,8 @@ from typing import Final
 
 from litestar.types import HTTPScope
 
+from kvcore.node.instance import Instance
 from kvcore.node.logs import log_fields
-from kvcore.node.runtime import Instance
 
 logger = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from kvcore.http.monitor import RequestMonitor
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.turns import Turns, WeightedSemaphore
 from kvcore.node import runtime
+from kvcore.node.components import Components
 from kvcore.node.memory import MemoryBudget
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.batcher import Batcher
@@ -95,7 +96,7 @@ def _expect_closed_nodes_to_be_idle() -> Iterator[None]:
     """Put each node and worker inside `expect_idle_at_end`, whichever helper or fixture opens it."""
     open_components = runtime._open_components
 
-    async def open_watched_components(stack: AsyncExitStack, *arguments: Any) -> runtime.Components:
+    async def open_watched_components(stack: AsyncExitStack, *arguments: Any) -> Components:
         await stack.enter_async_context(expect_idle_at_end())
         return await open_components(stack, *arguments)
 

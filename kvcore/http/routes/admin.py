@@ -27,8 +27,8 @@ from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
+from kvcore.node.instance import Node
 from kvcore.node.logs import log_fields
-from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService
 from kvcore.node.writes.requests import RestoreStatus
 from kvcore.registry import PluginRegistry

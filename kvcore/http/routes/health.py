@@ -13,8 +13,8 @@ from kvcore.http.responses import NO_STORE, Response, json_response, make_respon
 from kvcore.node.admin.cache_stats import get_read_counts
 from kvcore.node.admin.operations import Administration
 from kvcore.node.auth.rate_limit import RateLimit
+from kvcore.node.instance import Instance, Node
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.runtime import Instance, Node
 from kvcore.wire.cluster import ClusterMetrics
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
 

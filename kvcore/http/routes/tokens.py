@@ -9,8 +9,8 @@ from kvcore.http.requests import AnyRequest
 from kvcore.http.routes.admin import AdminController, audit_log
 from kvcore.node.auth.authentication import explain_missing_tokens
 from kvcore.node.auth.token_admin import TokenAdministration
+from kvcore.node.instance import Node
 from kvcore.node.logs import hash_key
-from kvcore.node.runtime import Node
 from kvcore.wire.admin import Nothing
 from kvcore.wire.kv import Data
 from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, TokenQuery, TokenRequest

@@ -18,10 +18,10 @@ from kvcore.http.problems import problem_response
 from kvcore.http.server.system import create_socket, raise_file_limit_for_port
 from kvcore.http.server.tls import TlsLayer, load_tls
 from kvcore.node.auth.authentication import check_grant, report_authenticator_bug
+from kvcore.node.instance import Node
 from kvcore.node.logs import announce
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
-from kvcore.node.runtime import Node
 
 _BACKLOG: Final = 2048
 _OPERATIONS: Final[dict[RequestKind, str]] = {

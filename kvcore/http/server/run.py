@@ -29,8 +29,9 @@ from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready, use_one_heap
 from kvcore.http.server.tls import HttpsProtocol, load_tls
 from kvcore.http.server.uvicorn_adapter import UvicornServer
+from kvcore.node.instance import Instance, Node, WorkerInstance
 from kvcore.node.logs import announce, set_node_name
-from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker, run_plugins
+from kvcore.node.runtime import open_node, open_worker, run_plugins
 from kvcore.registry import PluginRegistry
 from kvcore.system.reloading import ReloadedFiles, reload_all
 from kvcore.system.signals import signal_handler

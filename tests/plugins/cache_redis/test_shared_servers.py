@@ -11,7 +11,7 @@ from deploy.servers import ServerProcess
 from deploy.servers.ports import free_port
 from deploy.servers.redis import redis_command
 from kvcore.backends.cache import RefreshRequest, ReserveRequest
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import key_limit

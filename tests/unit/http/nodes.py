@@ -12,7 +12,8 @@ import httpx
 from kvcore.config import resolve
 from kvcore.http.app import build_app
 from kvcore.node.clock import HybridClock
-from kvcore.node.runtime import Node, open_node
+from kvcore.node.instance import Node
+from kvcore.node.runtime import open_node
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import fake_plugins

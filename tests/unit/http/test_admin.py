@@ -16,7 +16,7 @@ from kvcore.backends.factory import BackendFactory
 from kvcore.backends.queue import DeadLetter
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ZERO, Entry, Mutation, version_at
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
 from tests.support.tokens import bearer, new_token, write_token_file

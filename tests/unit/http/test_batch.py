@@ -11,7 +11,7 @@ import pytest
 
 from kvcore.backends.capabilities import Capability
 from kvcore.model import Entry, Version
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin, FakeStore
 from tests.unit.http.nodes import serve_node

@@ -22,9 +22,9 @@ from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.http.turns import Turns, WeightedSemaphore
+from kvcore.node.instance import Node
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import CURRENT_REQUESTER
-from kvcore.node.runtime import Node
 from kvcore.node.tuning import TierTuning, Tuning
 from kvcore.testing.waiting import eventually
 from tests.support.idle import expect_idle_at_end

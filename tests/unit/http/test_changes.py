@@ -17,7 +17,7 @@ from kvcore.backends.key_range import KeyRange
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.changes.log import ChangeLogReader
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, now_ms
 from kvcore_store_memory import MemoryStore

@@ -27,8 +27,8 @@ from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.run import NodeServer
 from kvcore.model import Entry, Version, version_at
 from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.instance import Node
 from kvcore.node.logs import LineHandler
-from kvcore.node.runtime import Node
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms

@@ -21,8 +21,8 @@ from kvcore.errors import DiskFullError, OverloadedError, RequestError, Settings
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.commits.builder import row_bytes
 from kvcore.node.commits.history_rows import DELETIONS
+from kvcore.node.instance import Node
 from kvcore.node.requester import CURRENT_REQUESTER
-from kvcore.node.runtime import Node
 from kvcore_store_memory.store import MemoryStore
 from tests.support.fakes import loop_ms
 from tests.support.tokens import hash_token

@@ -18,7 +18,8 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.config import resolve
 from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
-from kvcore.node.runtime import Node, open_node
+from kvcore.node.instance import Node
+from kvcore.node.runtime import open_node
 from kvcore.registry import load_plugins
 from tests.api.calls import exchange, request
 from tests.unit.http.test_plugin_routes import open_app, serve

@@ -25,8 +25,8 @@ from kvcore.node.auth.authentication import explain_missing_tokens
 from kvcore.node.auth.rate_limit import RateLimit
 from kvcore.node.auth.token_row import MAX_TIME_MS
 from kvcore.node.auth.tokens import TokenAuthenticator
+from kvcore.node.instance import Node
 from kvcore.node.logs import hash_key
-from kvcore.node.runtime import Node
 from kvcore.system.reloading import reload_all
 from tests.support.fake_plugins import FakePlugin, FakeStore
 from tests.support.fakes import loop_ms

@@ -20,8 +20,9 @@ from kvcore.http.app import _get_core_litestar
 from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
+from kvcore.node.instance import Node
 from kvcore.node.items import WriteItem
-from kvcore.node.runtime import Node, open_node
+from kvcore.node.runtime import open_node
 from kvcore.node.service import KeyValueService
 from kvcore.plugin import DeadLetter, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
 from kvcore.registry import load_plugins

@@ -25,8 +25,9 @@ from kvcore.node.admin.doctor import examine
 from kvcore.node.auth.rate_limit import RateLimit
 from kvcore.node.auth.token_row import TokenRecord
 from kvcore.node.auth.tokens import TokenAuthenticator
+from kvcore.node.instance import Instance
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.runtime import Instance, open_node, open_worker
+from kvcore.node.runtime import open_node, open_worker
 from kvcore.registry import load_plugins
 from tests.support.certificates import issue_dated, replace_file
 from tests.support.tokens import hash_token

@@ -16,8 +16,9 @@ from prometheus_client import Gauge, generate_latest
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.node.clock import HybridClock
+from kvcore.node.instance import Node
 from kvcore.node.lifespans.follower import Follower
-from kvcore.node.runtime import Node, open_node, open_worker, run_plugins
+from kvcore.node.runtime import open_node, open_worker, run_plugins
 from kvcore.plugin import (
     BackendFactory,
     Entry,

@@ -22,8 +22,9 @@ from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
+from kvcore.node.instance import Node
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.runtime import Node, open_node
+from kvcore.node.runtime import open_node
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService

@@ -101,7 +101,7 @@ async def test_a_store_that_only_reads_is_not_down(error: Exception, monkeypatch
     resolved, plugins, plugin = make_config()
     async with open_worker(resolved, plugins) as worker:
         monkeypatch.setattr(plugin.opened["FakeStore"], "ping", AsyncMock(side_effect=error))
-        worker.start_problem = "the store has not replied yet"
+        worker.health_check.start_problem = "the store has not replied yet"
 
         health = await worker.health()
 
@@ -118,7 +118,7 @@ async def test_a_node_that_starts_during_an_outage_cannot_write(monkeypatch: pyt
         plugin.opened["FakeStore"].faults.always = "before"
         monkeypatch.setattr(plugin.opened["FakeCache"], "ping", AsyncMock(side_effect=UnavailableError(STORE_UNKNOWN)))
         monkeypatch.setattr(type(node.tiers["cache"]), "breaker_state", BreakerState.OPEN)
-        node.start_problem = "the store has not replied yet"
+        node.health_check.start_problem = "the store has not replied yet"
 
         view = await node.cluster.read()
         report = await node.reporter.report()

@@ -10,7 +10,7 @@ from kvcore.http.server.fast_path.matching import FastRequest, GroupKey, Request
 from kvcore.http.server.fast_path.reads import serve_reads
 from kvcore.http.server.fast_path.transactions import serve_batches, serve_patches
 from kvcore.http.server.fast_path.writes import serve_writes
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from kvcore.node.tiers.batcher import linger
 
 _TARGET_GROUP_SIZE: Final = 256

@@ -19,9 +19,9 @@ from kvcore.http.responses import Response, build_common_headers
 from kvcore.http.scope import TOKEN_NAME
 from kvcore.http.server.fast_path.matching import FastRequest
 from kvcore.http.turns import Turns
+from kvcore.node.instance import Node
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
-from kvcore.node.runtime import Node
 
 _MAX_UNSENT: Final = 64
 """At most this many responses are built before they are sent, which limits their memory."""

@@ -29,7 +29,7 @@ from kvcore.http.headers import (
 from kvcore.http.monitor import RequestMonitor
 from kvcore.http.requests import parse_query
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
-from kvcore.node.runtime import Node
+from kvcore.node.instance import Node
 from kvcore.wire.kv import DeleteQuery, RawPutQuery, ReadQuery, WriteQuery
 
 # Each pattern splits a target into its *form*, its key, and its other parameters. The form is all that comes before the
