@@ -18,7 +18,7 @@ from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.reads import ReadPath
 from kvcore.node.service import KeyValueService
-from kvcore.node.transactions import evaluation
+from kvcore.node.transactions import evaluation, pending
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.failover import CacheServer
@@ -136,14 +136,14 @@ def test_without_releases(monkeypatch: pytest.MonkeyPatch, operation: str) -> No
 @pytest.mark.slow
 def test_without_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
     """The run fails if a request gets the saved result of another one."""
-    monkeypatch.setattr(evaluation, "request_fingerprint", lambda request, is_batch: b"")
+    monkeypatch.setattr(pending, "request_fingerprint", lambda request, is_batch: b"")
     assert_checker_fails(monkeypatch, ["reset"], ["reuse"], ("exactly one request",))
 
 
 @pytest.mark.slow
 def test_without_callers_in_digests(monkeypatch: pytest.MonkeyPatch) -> None:
     """The run fails if callers share their idempotency keys."""
-    monkeypatch.setattr(evaluation, "key_digest", lambda request: request.idempotency_key)
+    monkeypatch.setattr(pending, "key_digest", lambda request: request.idempotency_key)
     assert_checker_fails(monkeypatch, ["reset"], ["reuse"], ("no other request of the caller",))
 
 
