@@ -109,6 +109,9 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
         idempotency_key: As in `Write`, except that a patch may have one without a condition.
         is_merge_checked: The node has checked the JSON of `merge`. The patch of a plugin is checked in any case.
         requester: As in `Write`.
+        minimum: The lowest result that `increment` may have. If the result would be lower, the patch changes nothing
+            and gets `ConditionFailedError`.
+        maximum: Likewise, the highest result.
     """
 
     key: str
@@ -119,6 +122,8 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes = b""
     is_merge_checked: bool = False
     requester: Requester | None = None
+    minimum: int | None = None
+    maximum: int | None = None
 
 
 class Draft(Protocol):

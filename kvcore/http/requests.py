@@ -88,7 +88,8 @@ def _describe_query_error(
         # A likely mistake is to put a member of the body into the query.
         if unknown in PutData.__struct_fields__:
             return f"{message}; to write with /kv, send {unknown} in the body, in data"
-        return f"{message}; send {unknown} in the body" if unknown in ("atomic", "increment", "merge") else message
+        is_member = unknown == "atomic" or unknown in PatchFields.__struct_fields__
+        return f"{message}; send {unknown} in the body" if is_member else message
 
     if match := _ERROR_PARAMETER.search(str(error)):
         return _describe_requirement(schema, match[1])
@@ -174,11 +175,15 @@ _DATA_PARTS_DECODER: Final = json_decoder(dict[str, dict[str, msgspec.Raw]])
 _BATCH_PARTS_DECODER: Final = json_decoder(dict[str, list[dict[str, msgspec.Raw]] | bool])
 _HINTS: Final = (
     (r"\.increment`$", "increment must be a signed 64-bit integer, such as 5 or -1, without quotes or a decimal point"),
+    (r"\.(minimum|maximum)`$", "a bound must be a signed 64-bit integer, such as 0, without quotes or a decimal point"),
     (r"\.expires_at`$", 'expires_at must be a time with a zone, such as "2031-01-31T12:00:00Z"'),
     (r"\]\.op`$", 'op must be get, put, delete, check or patch, as in {"op": "patch", "key": "a", "increment": 1}'),
-    (r"unknown field `(increment|merge)` - at", 'only PATCH /kv and "op": "patch" have it'),
+    (r"unknown field `(increment|minimum|maximum|merge)` - at", 'only PATCH /kv and "op": "patch" have it'),
     (r"unknown field `value` - at `\$\.data`$", "a patch has increment, merge or ttl; PUT /kv replaces the value"),
-    (r"unknown field `(key|value|increment|merge|ttl|expires_at)`$", '/kv needs it inside data: {"data": {"key": …}}'),
+    (
+        r"unknown field `(key|value|increment|minimum|maximum|merge|ttl|expires_at)`$",
+        '/kv needs it inside data: {"data": {"key": …}}',
+    ),
     (r"unknown field `(if_match|if_none_match|idempotency_key)`( - at `\$\.data`)?$", "send it as a header"),
 )
 """Patterns for the decoder's messages about likely mistakes, each with its hint."""
@@ -301,7 +306,7 @@ def _check_count(count: int, name: str, limits: LimitSettings) -> None:
 def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:
     """Convert the operations or entries in the member `name` of a body.
 
-    With `unique_keys`, only increments can share a key. Their sum does not depend on their order.
+    With `unique_keys`, only increments can share a key. Each has its own bounds, and they run in any order.
 
     Raises:
         InvalidRequestError: an item is invalid. The message has its position.

@@ -18,6 +18,7 @@ from kvcore.http.responses import Response, json_response
 from kvcore.model import JSON, Ack, Entry, to_datetime, to_unix_ms
 from kvcore.wire.batch import PatchOperation
 from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, RawPutQuery, embed_value
+from kvcore.wire.validation.bounds import check_bounds
 from kvcore.wire.validation.entries import parse_media_type
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
@@ -151,18 +152,30 @@ def convert_patch(
     """Convert the body of a patch, or an operation of a batch, to a `Patch`. Its JSON must have been checked.
 
     Raises:
-        InvalidRequestError: the patch changes nothing, or has both `increment` and `merge`.
+        InvalidRequestError: the patch changes nothing, has both `increment` and `merge`, or has invalid bounds.
     """
     increment = None if isinstance(data.increment, UnsetType) else data.increment
     merge = bytes(data.merge) if isinstance(data.merge, Raw) else None
+    minimum = None if data.minimum is UNSET else data.minimum
+    maximum = None if data.maximum is UNSET else data.maximum
 
+    check_bounds(increment, minimum, maximum)
     if increment is not None and merge is not None:
         raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
     if increment is None and merge is None and data.ttl is UNSET:
         raise InvalidRequestError("a patch needs increment, merge or ttl")
 
     return Patch(
-        data.key, increment, merge, data.ttl, condition, idempotency_key, is_merge_checked=True, requester=requester
+        data.key,
+        increment,
+        merge,
+        data.ttl,
+        condition,
+        idempotency_key,
+        is_merge_checked=True,
+        requester=requester,
+        minimum=minimum,
+        maximum=maximum,
     )
 
 

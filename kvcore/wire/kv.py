@@ -284,20 +284,23 @@ class PutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     data: PutData
 
 
+_Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+
+
 class PatchFields(msgspec.Struct, frozen=True, kw_only=True):
     """How to update a key."""
 
-    increment: (
-        Annotated[
-            int,
-            Meta(
-                ge=-(2**63),
-                le=2**63 - 1,
-                description="Add this to a counter. It can be negative. A missing key counts as 0.",
-            ),
-        ]
-        | UnsetType
-    ) = UNSET
+    increment: Annotated[
+        _Int64 | UnsetType, Meta(description="Add this to a counter. It can be negative. A missing key counts as 0.")
+    ] = UNSET
+    minimum: Annotated[
+        _Int64 | UnsetType,
+        Meta(description="With `increment`: if the result would be lower, nothing changes, and the status is 412."),
+    ] = UNSET
+    maximum: Annotated[
+        _Int64 | UnsetType,
+        Meta(description="With `increment`: if the result would be higher, nothing changes, and the status is 412."),
+    ] = UNSET
     merge: Annotated[
         Raw | UnsetType, Meta(description="A JSON merge patch (RFC 7396). A member that is `null` is removed.")
     ] = UNSET

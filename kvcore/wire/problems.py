@@ -199,9 +199,9 @@ _TYPES: Final = (
         "condition-failed",
         412,
         "Condition failed",
-        "The key does not have the version that `If-Match` or `If-None-Match` asks for. Nothing was changed. `ETag` and"
-        " `version` have the current version, if the key exists. For a transaction, `operations` lists the operations"
-        " that failed.",
+        "The key does not have the version that `If-Match` or `If-None-Match` asks for, or the result of an increment"
+        " would be outside its `minimum` and `maximum`. Nothing was changed. `ETag` and `version` have the current"
+        " version, if the key exists. For a transaction, `operations` lists the operations that failed.",
         ConditionFailedError,
     ),
     # If several types have the same error, the node uses the first.

@@ -21,6 +21,7 @@ from kvcore.backends.transactions import Transaction
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,
+    ConditionFailedError,
     FailedCondition,
     KeyNotFoundError,
     RequestError,
@@ -38,7 +39,12 @@ from kvcore.node.requester import abandoned_error, poll_requesters
 from kvcore.node.tiers.deadlines import describe_request_deadline
 from kvcore.node.transactions.draft import ComputeTypeError, TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
-from kvcore.node.transactions.operations import TransactionOperation, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import (
+    TransactionOperation,
+    TransactionResult,
+    conditions_error,
+    describe_failure,
+)
 from kvcore.node.transactions.pending import UNCOUNTED_BYTES, Deferral, PendingTransaction, value_size
 from kvcore.node.transactions.saved_results import decode_result, encode_result
 from kvcore.node.writes.checks import WriteChecks
@@ -60,6 +66,7 @@ def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: 
 
     Raises:
         RequestError: `KeyNotFoundError`, `WrongTypeError`, `CounterOverflowError` or `TooMuchWorkError`.
+        ConditionFailedError: the result of an increment is outside its bounds.
         UnreadableValueError: a store wrapper has not decoded the value.
     """
     expires_at_ms = None if patch.ttl_s is UNSET or patch.ttl_s is None else now_ms + 1000 * patch.ttl_s
@@ -78,7 +85,10 @@ def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: 
         value = current.value or b""
         expires_at_ms = current.expires_at_ms  # an increment or a merge sets the TTL only if it creates the key
 
-    value = increment_counter(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
+    if patch.merge is None:
+        value = increment_counter(value, patch.increment or 0, patch.minimum, patch.maximum)
+    else:
+        value = json.merge(value, patch.merge)
     return Entry(version, value, JSON, expires_at_ms)
 
 
@@ -294,14 +304,12 @@ class Evaluation:
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
-        for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
-            version_list = self._current.get(list_name(key), _NEVER_WRITTEN)
-            if not is_damaged(version_list):
-                _readable(key, version_list)
+        self._check_version_lists(pending)
 
         own_writes: dict[str, Entry] = {}
         results: list[Entry | None] = []
         failures: list[FailedCondition] = []
+        message = ""
         for index, operation in enumerate(pending.operations):
             key = operation.key
             current = self._live_or_none(own_writes.get(key) or self._current.get(key))
@@ -309,15 +317,17 @@ class Evaluation:
                 if self._condition_holds(operation, current):
                     results.append(self._run_operation(pending, operation, current, own_writes))
                 else:
-                    # Report the version from before this request, because the request's own writes will be discarded.
-                    stored = self._live_or_none(self._current.get(key))
-                    failures.append(FailedCondition(index, key, None if stored is None else stored.version))
+                    failures.append(self._build_failure(index, key))
+            except ConditionFailedError as error:  # a bound
+                if not failures:
+                    message = describe_failure(index, str(error), is_batch=pending.is_batch)
+                failures.append(self._build_failure(index, key))
             except RequestError as error:
                 if not failures:  # report a failed condition instead, because it may exist to prevent this error
                     return operation_error(error, index, is_batch=pending.is_batch)
 
         if failures:
-            return conditions_error(failures, is_batch=pending.is_batch)
+            return conditions_error(failures, is_batch=pending.is_batch, message=message)
 
         refusal = None if self._checks is None else self._check(self._checks, pending, own_writes)
         if refusal:
@@ -331,6 +341,18 @@ class Evaluation:
 
         self._keep_writes(pending, own_writes)
         return results
+
+    def _check_version_lists(self, pending: PendingTransaction) -> None:
+        """Raise the error of an unreadable list of versions, so that it fails this request, not the group."""
+        for key in pending.history_keys:
+            version_list = self._current.get(list_name(key), _NEVER_WRITTEN)
+            if not is_damaged(version_list):
+                _readable(key, version_list)
+
+    def _build_failure(self, index: int, key: str) -> FailedCondition:
+        """Report the version from before this request, because the request's own writes will be discarded."""
+        stored = self._live_or_none(self._current.get(key))
+        return FailedCondition(index, key, None if stored is None else stored.version)
 
     def _compute(
         self, compute: Callable[[Draft], object], pending: PendingTransaction, own_writes: dict[str, Entry]

@@ -11,12 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from kvcore.errors import CounterOverflowError, TooMuchWorkError, WrongTypeError
+from kvcore.errors import ConditionFailedError, CounterOverflowError, TooMuchWorkError, WrongTypeError
 from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.wire.decoding import json_decoder
+from kvcore.wire.validation.bounds import COUNTER_RANGE
 from kvcore.wire.validation.strict_json import call_without_gc
-
-COUNTER_RANGE: Final = range(-(2**63), 2**63)
 
 _MIN_OBJECT_BYTES: Final = 128
 """A smaller object counts as this much. Otherwise merging a million empty objects would take seconds."""
@@ -39,11 +38,12 @@ def max_parsed_bytes(max_value_bytes: int) -> int:
     return 2 * max(max_value_bytes, LARGE_VALUE_BYTES)
 
 
-def increment_counter(value: bytes, amount: int) -> bytes:
+def increment_counter(value: bytes, amount: int, minimum: int | None = None, maximum: int | None = None) -> bytes:
     """Return the sum of a JSON integer and an amount.
 
     Raises:
         WrongTypeError: the value is not an integer.
+        ConditionFailedError: the sum is below `minimum` or above `maximum`, whether or not it fits into 64 bits.
         CounterOverflowError: the value or the sum is not a signed 64-bit integer.
     """
     match = _INTEGER.fullmatch(value)
@@ -55,9 +55,15 @@ def increment_counter(value: bytes, amount: int) -> bytes:
     count = int(digits) if len(digits) <= _MAX_COUNTER_LENGTH else None
     if count is None or count not in COUNTER_RANGE:
         raise CounterOverflowError("the value is outside the range of a signed 64-bit integer")
-    if count + amount not in COUNTER_RANGE:
+
+    total = count + amount
+    if minimum is not None and total < minimum:
+        raise ConditionFailedError(f"the count is {count}, and the result {total} would be below the minimum {minimum}")
+    if maximum is not None and total > maximum:
+        raise ConditionFailedError(f"the count is {count}, and the result {total} would be above the maximum {maximum}")
+    if total not in COUNTER_RANGE:
         raise CounterOverflowError("the counter would leave the range of a signed 64-bit integer")
-    return b"%d" % (count + amount)
+    return b"%d" % total
 
 
 class JsonWork:

@@ -32,11 +32,24 @@ a version: see `saved_results`.
 """
 
 
-def conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool) -> ConditionFailedError:
-    """Return the error of a request whose conditions have failed."""
+def conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool, message: str = "") -> ConditionFailedError:
+    """Return the error of a request whose conditions have failed. The default message describes the first key."""
     first = failures[0]
-    state = f"the key has version {first.version}" if first.version else "Key not found"
-    message = f"the condition does not hold: {state}"
+    if not message:
+        state = f"the key has version {first.version}" if first.version else "Key not found"
+        message = describe_failure(first.index, state, is_batch=is_batch)
+
     if is_batch:
-        return ConditionFailedError(f"operation {first.index}: {message}", operations=tuple(failures))
+        return ConditionFailedError(message, operations=tuple(failures))
     return ConditionFailedError(message, version=first.version)
+
+
+def describe_failure(index: int, reason: str, *, is_batch: bool) -> str:
+    """Return the message for an operation whose condition has failed."""
+    message = f"the condition does not hold: {reason}"
+    return f"operation {index}: {message}" if is_batch else message
+
+
+def has_bounds(operation: TransactionOperation) -> bool:
+    """Return True if an operation is an increment with a minimum or a maximum."""
+    return isinstance(operation, Patch) and (operation.minimum is not None or operation.maximum is not None)

@@ -35,7 +35,13 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
-from kvcore.node.transactions.operations import RevertRequest, TransactionOperation, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import (
+    RevertRequest,
+    TransactionOperation,
+    TransactionResult,
+    conditions_error,
+    has_bounds,
+)
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
 
@@ -76,9 +82,11 @@ class _Success(msgspec.Struct, array_like=True, tag=0):
     omitted_checksum: bytes = b""
 
 
-class _FailedConditions(msgspec.Struct, array_like=True, tag=1):
+class _FailedConditions(msgspec.Struct, array_like=True, omit_defaults=True, tag=1):
     versions: dict[int, bytes]
     """The version that the key of each failed operation had, by the operation's index. Empty: the key did not exist."""
+    message: str = ""
+    """Saved only if the first failed operation has bounds, because the message then has the count."""
 
 
 class _SavedError(msgspec.Struct, array_like=True, tag=2):
@@ -120,7 +128,8 @@ def _describe(operation: TransactionOperation) -> tuple[object, ...]:
         return "check", operation.key, condition, operation.value
     if isinstance(operation, Patch):
         ttl = "keep" if operation.ttl_s is UNSET else operation.ttl_s
-        return "patch", operation.key, condition, operation.increment, operation.merge, ttl
+        fields = "patch", operation.key, condition, operation.increment, operation.merge, ttl
+        return (*fields, operation.minimum, operation.maximum) if has_bounds(operation) else fields
 
     expiry = operation.ttl_s or operation.expires_at_ms  # the earliest valid time is far above the longest TTL
     return "write", operation.key, condition, operation.value, operation.media_type, expiry
@@ -144,7 +153,8 @@ def _checksum(entries: Sequence[Entry]) -> bytes:
 
 def encode_result(result: TransactionResult, request: TransactionRequest, fingerprint: bytes) -> SavedResult:
     """Return the final result of a request as the store saves it."""
-    saved = _save_entries(result, request.operations) if isinstance(result, list) else _save_error(result)
+    operations = request.operations
+    saved = _save_entries(result, operations) if isinstance(result, list) else _save_error(result, operations)
     encoded = msgspec.msgpack.encode(saved)
     if len(encoded) > _MAX_UNCOMPRESSED_BYTES:
         encoded = msgspec.msgpack.encode(zlib.compress(encoded, level=1))
@@ -179,10 +189,11 @@ def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Transact
     return _Success(saved, _size_bytes(omitted), _checksum(omitted)) if omitted else _Success(saved)
 
 
-def _save_error(error: KvcoreError) -> _FailedConditions | _SavedError:
+def _save_error(error: KvcoreError, operations: Sequence[TransactionOperation]) -> _FailedConditions | _SavedError:
     if isinstance(error, ConditionFailedError):
         failures = error.operations or (FailedCondition(0, "", error.version),)
-        return _FailedConditions({failure.index: bytes.fromhex(failure.version or "") for failure in failures})
+        versions = {failure.index: bytes.fromhex(failure.version or "") for failure in failures}
+        return _FailedConditions(versions, str(error) if has_bounds(operations[failures[0].index]) else "")
 
     return _SavedError(
         next(kind for kind in _ERRORS if isinstance(error, _ERRORS[kind])),
@@ -219,7 +230,7 @@ def decode_result(
             FailedCondition(index, request.operations[index].key, version.hex() or None)
             for index, version in saved.versions.items()
         ]
-        return conditions_error(failures, is_batch=is_batch)
+        return conditions_error(failures, is_batch=is_batch, message=saved.message)
 
     error_type = _ERRORS[saved.kind]
     if error_type is ValueTooLargeError:
