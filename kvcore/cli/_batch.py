@@ -42,8 +42,8 @@ def batch(
     Each line is a JSON object in the form of POST /batch: "op" is "put", "get", "delete" or "patch", and "key" is the
     key. A put has "value" or "value_base64", and optionally "media_type", "ttl" or "expires_at", "if_match",
     "if_none_match" and "idempotency_key". A delete has optionally "if_match" and "idempotency_key". A patch has
-    "increment", "merge" or "ttl", and optionally the conditions and "idempotency_key". The file may be compressed with
-    gzip or zstd.
+    "increment", "merge" or "ttl", and optionally the conditions and "idempotency_key". An increment can also have
+    "minimum" and "maximum". The file may be compressed with gzip or zstd.
 
     Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not
     valid, kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
@@ -113,12 +113,24 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
             results = error.results
         except ConditionFailedError as error:
             for failure in error.operations:
-                state = f"has version {failure.version}" if failure.version else "does not exist"
+                state = _describe_failure(operations[failure.index], failure.version)
                 print_message(f"line {records[failure.index].number}: the key {failure.key!r} {state}")
             raise
 
     for operation, result in zip(operations, results, strict=True):
         show(_result_to_dict(operation, result), "", as_json=True)
+
+
+def _describe_failure(operation: Operation, version: str | None) -> str:
+    """Return what is the matter with the key of an operation whose condition has failed."""
+    from kvcore.client import Increment
+
+    state = f"has version {version}" if version else "does not exist"
+    if not isinstance(operation, Increment) or (operation.minimum is None and operation.maximum is None):
+        return state
+
+    has_other_condition = operation.if_match is not None or operation.if_absent
+    return f"{state}, or would be outside its bounds" if has_other_condition else "would be outside its bounds"
 
 
 def _parse_operation(record: Record) -> Operation:
@@ -170,14 +182,18 @@ def _parse_operation(record: Record) -> Operation:
 def _parse_patch(patch: PatchOperation) -> Operation:
     """Return the client's operation for a patch: an increment, a merge, or only a change of the expiry."""
     from kvcore.client import Expire, Increment, Merge
+    from kvcore.wire.validation.bounds import check_bounds
+
+    increment, minimum, maximum = (None if n is UNSET else n for n in (patch.increment, patch.minimum, patch.maximum))
+    check_bounds(increment, minimum, maximum)
 
     if_absent = patch.if_none_match is not None
     options = (None if patch.ttl is UNSET else patch.ttl, patch.if_match, if_absent, patch.idempotency_key)
 
-    if patch.increment is not UNSET:
+    if increment is not None:
         if patch.merge is not UNSET:
             raise RequestError("a patch cannot have both increment and merge")
-        return Increment(patch.key, patch.increment, *options)
+        return Increment(patch.key, increment, *options, minimum=minimum, maximum=maximum)
     if patch.merge is not UNSET:
         return Merge(patch.key, patch.merge, *options)
 

@@ -42,6 +42,12 @@ def increment(
     connection: Connection,
     key: Key,
     by: Annotated[int, typer.Argument(metavar="[AMOUNT]", help="What to add. It can be negative.")] = 1,
+    minimum: Annotated[
+        int | None, typer.Option(metavar="N", help="Change nothing if the result would be lower.")
+    ] = None,
+    maximum: Annotated[
+        int | None, typer.Option(metavar="N", help="Change nothing if the result would be higher.")
+    ] = None,
     ttl: InitialTtl = None,
     if_match: IfMatch = None,
     if_none_match: IfNoneMatch = False,
@@ -50,11 +56,12 @@ def increment(
 ) -> None:
     """Add to a counter, and print its new value.
 
-    A counter is a signed 64-bit integer. It starts at 0, and keeps its expiry.
+    A counter is a signed 64-bit integer. It starts at 0, and keeps its expiry. If the result would be outside
+    --minimum and --maximum, nothing changes and the exit code is 4.
 
     \b
     kvctl increment visits
-    kvctl increment stock -5
+    kvctl increment stock -5 --minimum 0
     kvctl increment requests/ada --ttl 60
     """
     check_conditions(if_match, if_none_match)
@@ -62,7 +69,14 @@ def increment(
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with connection.open(unknown_outcome_hint=hint) as client:
         value = client.increment(
-            key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
+            key,
+            by,
+            minimum=minimum,
+            maximum=maximum,
+            ttl_s=ttl,
+            if_match=if_match,
+            if_absent=if_none_match,
+            idempotency_key=effective_key,
         )
     _show_patched_value(key, value, ttl, as_json=as_json)
 

@@ -80,6 +80,8 @@ class Increment(msgspec.Struct, frozen=True):
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
+    minimum: int | None = None
+    maximum: int | None = None
 
 
 class Merge(msgspec.Struct, frozen=True):
@@ -155,6 +157,10 @@ def build_patch(patch: Patch) -> dict[str, Any]:
 
     members: dict[str, Any] = {} if ttl_s is None else {"ttl": ttl_s}
     if isinstance(patch, Increment):
+        if patch.minimum is not None:
+            members["minimum"] = to_int("minimum", patch.minimum)
+        if patch.maximum is not None:
+            members["maximum"] = to_int("maximum", patch.maximum)
         return members | {"increment": to_int("by", patch.by)}
 
     body, media_type = encode_body(patch.patch, None)

@@ -255,6 +255,8 @@ class Operations:
         key: str,
         by: int = 1,
         *,
+        minimum: int | None = None,
+        maximum: int | None = None,
         ttl_s: float | timedelta | None = None,
         if_match: str | None = None,
         if_absent: bool = False,
@@ -262,15 +264,17 @@ class Operations:
     ) -> Steps[Value]:
         """Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0.
 
-        `ttl_s` applies only if this creates the key. The other parameters are those of `put`, but `idempotency_key`
-        needs no condition. So an increment counts once, even if the client retries it.
+        `minimum` and `maximum` are conditions on the result, which may equal them. `ttl_s` applies only if this creates
+        the key. The other parameters are those of `put`, but `idempotency_key` needs no condition. So an increment
+        counts once, even if the client retries it.
 
         Raises:
             WrongTypeError: the value is not a JSON integer.
             CounterOverflowError: the result does not fit into 64 bits.
-            ConditionFailedError: the key has another version.
+            ConditionFailedError: the result would be outside the bounds, or the key has another version.
         """
-        return self._patch(Increment(to_key(key), by, ttl_s, if_match, if_absent), idempotency_key)
+        operation = Increment(to_key(key), by, ttl_s, if_match, if_absent, minimum=minimum, maximum=maximum)
+        return self._patch(operation, idempotency_key)
 
     def merge(
         self,
@@ -284,7 +288,7 @@ class Operations:
     ) -> Steps[Value]:
         """Apply a JSON merge patch (RFC 7396), and return the new value. A member that is None is removed.
 
-        A missing key is created. The other parameters are those of `increment`.
+        A missing key is created. The other parameters are those of `increment`, except for the bounds.
 
         Raises:
             WrongTypeError: the value is not JSON.
@@ -630,7 +634,7 @@ class Operations:
     ) -> Steps[Written]:
         """Write a version of a key again, as a new version. A value that had a TTL gets the same TTL, from now.
 
-        Reverting to a delete deletes the key. The other parameters are those of `increment`.
+        Reverting to a delete deletes the key. The other parameters are those of `merge`.
 
         Raises:
             NotInHistoryError: the key never had this version, or it is no longer kept.
