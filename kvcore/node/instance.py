@@ -66,6 +66,7 @@ class Instance:
             self.authenticator.on_expired = self.token_usage.count_expired
         self.tracer = components.tracer
         self.tasks = components.tasks
+        self.identity = components.identity
 
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"

@@ -7,6 +7,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import ANY
 
 import httpx
 import pytest
@@ -129,7 +130,7 @@ def test_a_token_can_ask_what_it_allows(auth_node: AuthNode) -> None:
     """That needs no particular scope or prefix, but it needs a token."""
     for name, (scopes, prefixes) in TOKENS.items():
         caller = auth_node.request(auth_node.tokens[name], "GET", "/whoami").json()["data"]
-        assert caller == {"name": name, "scopes": scopes, "prefixes": prefixes}
+        assert caller == {"name": name, "scopes": scopes, "prefixes": prefixes, "store_id": ANY}
     assert auth_node.request(None, "GET", "/whoami").status_code == 401
 
 
