@@ -22,6 +22,8 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         deadline_s: How long other calls wait for the store, in seconds, or more for a large transaction. If this node
             hangs in the middle of the transaction, the store should release its locks in less time, so that those calls
             still succeed.
+        frees_space: It is a small step of a deletion. If the store keeps space for deletes on a full disk, it may use
+            that space.
     """
 
     keys: Sequence[str]
@@ -30,6 +32,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     digests: Sequence[bytes] = ()
     read_only: bool = False
     deadline_s: float = 0.8
+    frees_space: bool = False
 
     def check_size(self, size_bytes: int) -> None:
         """Raise `ResponseTooLargeError` if values of this total size exceed `max_bytes`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -27,9 +28,13 @@ from kvcore.cli._output import (
 from kvcore.errors import UnavailableError
 
 if TYPE_CHECKING:
-    from kvcore.client import Client, DeadLetter
+    from kvcore.client import Client, DeadLetter, SkippedLetter
 
 _MAX_DEAD_LETTERS: Final = 1000
+_SKIP_REASONS: Final = {
+    "deleted": "the key was deleted since",
+    "too-old": "it is older than the deletes that the store remembers",
+}
 
 cache = typer.Typer(name="cache", help="Show or clear the cache.", no_args_is_help=True, rich_markup_mode=None)
 queue = typer.Typer(name="queue", help="Show the queue.", no_args_is_help=True, rich_markup_mode=None)
@@ -222,13 +227,16 @@ def replay(
     connection: Connection,
     ids: Ids = None,
     select_all: All = False,
+    force: Annotated[bool, typer.Option("--force", help="Skip nothing, even if a deleted key comes back.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Put dead letters back on the queue.
+    """Write dead letters again.
 
     Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
-    newer values. But it can bring back a key that has since been deleted, also by a deletion by prefix. If the store
-    rejects the write again, it is a dead letter again.
+    newer values. If the store rejects the write again, it is a dead letter again.
+
+    A write is skipped if its key was deleted since, or if the store cannot tell any more. It stays a dead letter, and
+    the exit code is 4.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b
@@ -236,7 +244,20 @@ def replay(
     """
     _require_ids_or_all(ids, select_all=select_all)
     with connection.open() as client:
-        _settle(client, client.admin.replay, "replayed", ids, as_json=as_json)
+        skipped: list[SkippedLetter] = []
+        count = _settle(client, partial(client.admin.replay, force=force, on_skip=skipped.append), "replayed", ids)
+
+    if not skipped:
+        show({"replayed": count}, f"replayed {count}", as_json=as_json)
+    else:
+        lines = [f"skipped {item.id} {format_key(item.key)}: {_SKIP_REASONS[item.reason]}" for item in skipped]
+        lines.append(f"replayed {count}, skipped {len(skipped)}")
+        show({"replayed": count, "skipped": skipped}, "\n".join(lines), as_json=as_json)
+        print_message("the skipped writes are still dead letters: discard them, or replay them with --force")
+
+    _exit_if_missing(ids, count + len(skipped))
+    if skipped:
+        raise typer.Exit(ExitCode.CONDITION_FAILED)
 
 
 @dead_letters.command()
@@ -254,7 +275,9 @@ def discard(
     confirm(f"Delete {description} at {connection.url}? Their values will be lost.", yes=yes)
 
     with connection.open() as client:
-        _settle(client, client.admin.discard, "discarded", ids, as_json=as_json)
+        count = _settle(client, client.admin.discard, "discarded", ids)
+    show({"discarded": count}, f"discarded {count}", as_json=as_json)
+    _exit_if_missing(ids, count)
 
 
 def _require_ids_or_all(ids: list[str] | None, *, select_all: bool) -> None:
@@ -262,10 +285,8 @@ def _require_ids_or_all(ids: list[str] | None, *, select_all: bool) -> None:
         raise typer.BadParameter("give either IDs or --all", param_hint="ID...")
 
 
-def _settle(
-    client: Client, action: Callable[[Sequence[str]], int], label: str, ids: list[str] | None, *, as_json: bool
-) -> None:
-    """Replay or discard letters, all of them if there are no ids, and print how many."""
+def _settle(client: Client, action: Callable[[Sequence[str]], int], label: str, ids: list[str] | None) -> int:
+    """Replay or discard letters, all of them if there are no ids, and return how many."""
     count = 0
     chunks: Iterable[Sequence[str]] = [ids] if ids else _all_ids(client)
     with progress_bar(f"dead letters {label}") as update_progress:
@@ -276,10 +297,11 @@ def _settle(
         except UnavailableError as error:
             # If earlier chunks have succeeded, the error must not claim that nothing was applied.
             raise error.after(may_have_applied=count > 0) from None
+    return count
 
-    show({label: count}, f"{label} {count}", as_json=as_json)
 
-    missing = len(set(ids)) - count if ids else 0
+def _exit_if_missing(ids: list[str] | None, found: int) -> None:
+    missing = len(set(ids)) - found if ids else 0
     if missing > 0:
         print_message(f"{missing} of these do not exist; they may have been replayed or discarded before")
         raise typer.Exit(ExitCode.NOT_FOUND)

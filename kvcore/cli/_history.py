@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -34,7 +36,7 @@ from kvcore.cli._output import (
     show,
 )
 from kvcore.cli._prefixes import confirm_prefix
-from kvcore.errors import NotInHistoryError
+from kvcore.errors import ForbiddenError, NotInHistoryError
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
@@ -54,8 +56,8 @@ def undo(
     """List the recent deletions by prefix, or undo one.
 
     The keys come back with their media types and expiry times. Keys that have since been written or deleted, or have
-    expired, are skipped and printed. A later deletion by prefix does not keep these keys from coming back, because it
-    did not find them. If the command is interrupted, undo the same id again.
+    expired, are skipped and printed. So are keys under the prefix of a later deletion, until that is undone too. If the
+    command is interrupted, undo the same id again.
 
     The exit code is 3 if the deletion is no longer kept, and 1 if a key is damaged or the node refuses to write it.
 
@@ -82,7 +84,14 @@ def undo(
 
         try:
             with progress_bar(f"of {deletion.keys:,} keys", deletion.keys) as update_progress:
-                counts = client.undo(deletion.id, dry_run=dry_run, progress=lambda done: update_progress(done, done))
+                run = partial(client.undo, deletion.id, progress=lambda done: update_progress(done, done))
+                counts = run(dry_run=dry_run)
+                while last and (repeat_id := _find_repeat(client, deletion, counts)):
+                    print_message(f"deletion {repeat_id} has repeated it and found no keys, so --last undoes both")
+                    if dry_run:
+                        break
+                    client.undo(repeat_id)
+                    counts = run()
         except KeyboardInterrupt:
             if not dry_run:
                 print_message(f"interrupted: undo {deletion.id} again to restore the rest")
@@ -186,6 +195,16 @@ def _find_last(client: Client) -> Deletion:
     raise NotInHistoryError("this token has no deletion by prefix to undo. `kvctl undo` also lists those of others")
 
 
+def _find_repeat(client: Client, deletion: Deletion, counts: UndoCounts) -> str | None:
+    """Return the id of a later deletion that has stopped an undo, if the token has merely sent the same one again."""
+    for later_id in filter(None, {item.covered_by for item in counts.skipped_keys}):
+        with suppress(ForbiddenError):  # it may have a shorter prefix than the token's grant
+            later = client.deletion(later_id)
+            if later.own and later.prefix == deletion.prefix and not later.keys:
+                return later_id
+    return None
+
+
 def _describe_deletion(deletion: Deletion) -> str:
     keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
     action = f"{escape_line(deletion.author)} deleted {keys}".lstrip()
@@ -213,7 +232,7 @@ def _format_state(deletion: Deletion) -> str:
 def _format_counts(counts: UndoCounts, *, dry_run: bool) -> str:
     restored, skipped = ("would restore", "would skip") if dry_run else ("restored", "skipped")
     lines = [
-        f"{skipped} {format_key(item.key)}: {_REASONS.get(item.reason) or escape_line(item.detail)}"
+        f"{skipped} {format_key(item.key)}: {escape_line(item.detail) or _REASONS.get(item.reason)}"
         for item in counts.skipped_keys
     ]
     earlier = f", already restored {counts.already_restored}" if counts.already_restored else ""

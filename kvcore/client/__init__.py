@@ -31,7 +31,17 @@ from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
-from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
+from kvcore.wire.admin import (
+    Backend,
+    BrokenPlugin,
+    Channel,
+    DeadLetter,
+    Plugin,
+    Plugins,
+    QueueStats,
+    Setting,
+    SkippedLetter,
+)
 from kvcore.wire.caller import Caller
 from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.cluster import (
@@ -102,6 +112,7 @@ __all__ = (
     "Retries",
     "Setting",
     "SkippedKey",
+    "SkippedLetter",
     "Tier",
     "TlsContext",
     "TokenInfo",

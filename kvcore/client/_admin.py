@@ -26,7 +26,7 @@ from kvcore.client._tracker import Tracker
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
-from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting
+from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting, SkippedLetter
 from kvcore.wire.cluster import Cluster
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
@@ -191,17 +191,28 @@ class AdminOperations:
             Call(method="GET", target=f"/admin/dead-letters/{quote(id, safe='', errors='replace')}", parse=parse)
         )
 
-    def replay(self, ids: Iterable[str]) -> Steps[int]:
-        """Put dead letters back on the queue, and return how many existed.
+    def replay(
+        self, ids: Iterable[str], *, force: bool = False, on_skip: Callable[[SkippedLetter], object] | None = None
+    ) -> Steps[int]:
+        """Write dead letters again, and return how many were replayed.
+
+        Without `force`, a write that could bring back a deleted key stays a dead letter, and is passed to `on_skip`.
 
         A write that the store rejects again becomes a dead letter again. If a response is lost, the client retries the
         request, and the dead letters that were replayed the first time are not counted.
         """
-        return self._settle("replay", ids)
+        options = {"force": True} if force else {}
+        results = yield from self._settle("replay", ids, Data[wire.Replayed], **options)
+        if on_skip is not None:
+            for result in results:
+                for letter in result.skipped:
+                    on_skip(letter)
+        return sum(result.replayed for result in results)
 
     def discard(self, ids: Iterable[str]) -> Steps[int]:
         """Delete dead letters, and return how many existed. They are counted as in `replay`."""
-        return self._settle("discard", ids)
+        results = yield from self._settle("discard", ids, Data[wire.Discarded])
+        return sum(result.discarded for result in results)
 
     def purge(self, progress: Callable[[int], object] | None = None) -> Steps[int]:
         """Remove expired values and old tombstones from the store, and return their number.
@@ -299,22 +310,15 @@ class AdminOperations:
         """
         return self._retrier.run(_build_post(path, body, json_parser(type_)))
 
-    def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
-        """Replay or discard dead letters, in as many requests as needed. Return how many existed."""
+    def _settle(self, action: str, ids: Iterable[str], type_: type[Data[T]], **options: bool) -> Steps[list[T]]:
+        """Replay or discard dead letters, in as many requests as needed. Return the result of each request."""
         remaining = (to_str("id", letter_id) for letter_id in ids)
-        parse: Callable[[ReceivedResponse], Any] = json_parser(
-            Data[wire.Replayed] if action == "replay" else Data[wire.Discarded]
-        )
-
-        count = 0
-        is_first = True
+        results: list[T] = []
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
-            call = _build_post(f"/dead-letters/{action}", {"ids": chunk}, parse)
-            counts = yield from self._retrier.run_part(call, is_first=is_first)
-            count += sum(msgspec.structs.astuple(counts.data))  # a single count, whose name depends on the action
-            is_first = False
-
-        return count
+            call = _build_post(f"/dead-letters/{action}", {"ids": chunk, **options}, json_parser(type_))
+            response = yield from self._retrier.run_part(call, is_first=not results)
+            results.append(response.data)
+        return results
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
         call = Call(method="GET", target=f"/admin{path}", parse=json_parser(type_), wait_s=_SLOW_OPERATION_TIMEOUT_S)

@@ -40,7 +40,7 @@ _FIRST_DELAY_S: Final = 0.1
 _MAX_DELAY_S: Final = 1.6
 _BELOW_HORIZON_REASON: Final = (
     "the write is older than the store's horizon: it was queued for too long, or its node's clock is behind."
-    " If the key was deleted since, a replay brings it back"
+    " The key may have been deleted since, so a replay must be forced"
 )
 
 T = TypeVar("T")

@@ -166,10 +166,31 @@ class DeadLetterSelection(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     ids: Annotated[list[str], Meta(min_length=1, max_length=MAX_DEAD_LETTERS)]
 
 
-class Replayed(msgspec.Struct, frozen=True):
-    """How many dead letters were put back on the queue."""
+class ReplayRequest(DeadLetterSelection, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The ids of dead letters to replay. Ids that do not exist are ignored."""
+
+    force: Annotated[bool, Meta(description="Skip no dead letter, even if it brings back a deleted key.")] = False
+
+
+SkipReason = Literal["deleted", "too-old"]
+
+
+class SkippedLetter(msgspec.Struct, frozen=True):
+    """A dead letter that a replay has left in place, because it could bring back a deleted key."""
+
+    id: str
+    key: str
+    reason: Annotated[
+        SkipReason,
+        Meta(description="The key was deleted since; or the write is older than the deletes that the store remembers."),
+    ]
+
+
+class Replayed(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How many dead letters were replayed, and which were skipped, if any."""
 
     replayed: int
+    skipped: list[SkippedLetter] = []
 
 
 class Discarded(msgspec.Struct, frozen=True):

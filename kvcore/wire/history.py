@@ -110,6 +110,9 @@ class SkippedKey(msgspec.Struct, frozen=True):
         Meta(description="It was written or deleted since; its expiry time has passed; or `detail` says why."),
     ]
     detail: str = ""
+    covered_by: Annotated[
+        str | None, Meta(description="The id of a later deletion. Once that is undone, the key can be restored.")
+    ] = None
 
 
 class UndoCounts(msgspec.Struct, frozen=True, kw_only=True):

@@ -72,12 +72,15 @@ def test_finds_and_reads_rows_of_the_history() -> None:
     version = ENTRY.version
     samples: list[tuple[type[msgspec.Struct], list[object]]] = [
         (history_rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),
-        (history_rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True, 5]),
+        (history_rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True, 5, True]),
         (history_rows.KeptKey, ["key", version, 1, JSON, 2, True, 3]),
     ]
     for type_, fields in samples:
         row = msgpack_decoder(type_).decode(msgspec.msgpack.encode([*fields, "a later field"]))
         assert msgspec.json.encode(row) == msgspec.json.encode(fields)
+
+    of_0_5 = msgspec.msgpack.encode(["shop/", "ada", 1, True, 2, 3, 4, True, 5])
+    assert not msgpack_decoder(history_rows.DeletionRecord).decode(of_0_5).is_undone
 
 
 def test_cursors_stay_valid() -> None:

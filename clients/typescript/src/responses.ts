@@ -128,8 +128,11 @@ export function parseDeletionPage(reply: Reply): { items: Deletion[] } & Paged {
 
 export function parseUndoPage(reply: Reply): UndoCounts & Paged {
   const { data, cursor } = parseJson(reply);
-  const { restored, already_restored: alreadyRestored, skipped, refused, skipped_keys: skippedKeys } = data;
+  const { restored, already_restored: alreadyRestored, skipped, refused } = data;
   expect(typeof restored === "number");
+  const skippedKeys = data.skipped_keys.map(({ covered_by: coveredBy, ...item }: any) =>
+    coveredBy ? { ...item, coveredBy } : item,
+  );
   return { restored, alreadyRestored, skipped, refused, skippedKeys, cursor: cursor ?? undefined };
 }
 

@@ -242,7 +242,7 @@ export interface UndoCounts {
   /** How many of the skipped keys a plugin or a limit has refused. */
   refused: number;
   /** Empty if the token lacks the scope read. `detail` says why a key was refused. */
-  skippedKeys: { key: string; reason: "changed" | "expired" | "refused"; detail: string }[];
+  skippedKeys: { key: string; reason: "changed" | "expired" | "refused"; detail: string; coveredBy?: string }[];
 }
 
 /** A write or a delete of a key. */

@@ -4,7 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, get_args
 
 import msgspec
@@ -205,16 +205,17 @@ class DeadLetterController(AdminController):
 
     @endpoint("POST", "/admin/dead-letters/replay", operation_id="replayDeadLetters", access="admin")
     async def replay_dead_letters(
-        self, data: wire.DeadLetterSelection, administration: Administration, grant: Grant
+        self, data: wire.ReplayRequest, administration: Administration, service: KeyValueService, grant: Grant
     ) -> Data[wire.Replayed]:
-        """Put dead letters back on the queue.
+        """Write dead letters again.
 
-        They do not replace newer writes.
+        They do not replace newer writes. Without `force`, a dead letter that could bring back a deleted key is skipped.
         """
+        restore = partial(service.restore, caller=grant.name)
         with audit_log(grant, "replay dead letters") as audit:
-            count = await administration.replay(data.ids, caller=grant.name)
-            audit.result = f"{count} of {len(data.ids)}"
-        return Data(wire.Replayed(count))
+            result = await administration.replay(data.ids, restore, caller=grant.name, force=data.force)
+            audit.result = f"{result.replayed} of {len(data.ids)}"
+        return Data(result)
 
     @endpoint("POST", "/admin/dead-letters/discard", operation_id="discardDeadLetters", access="admin")
     async def discard_dead_letters(

@@ -10,15 +10,17 @@ from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import Kind
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.queue import DeadLetter, Queue, QueueAdministration, QueueStats
-from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
+from kvcore.backends.store import Store
+from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied, outcome_unknown_if
 from kvcore.node.admin.cache_stats import CacheStatistics
+from kvcore.node.admin.replay import Restore, filter_puts, find_deleted, store_puts
 from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.checks import WriteChecks
-from kvcore.wire.admin import MAX_DEAD_LETTERS
+from kvcore.wire.admin import MAX_DEAD_LETTERS, Replayed
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
@@ -33,6 +35,7 @@ class Administration:
     def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics, checks: WriteChecks | None = None) -> None:
         self._checks = checks
         tiers = {kind: tier.without_breaker() for kind, tier in tiers.items()}
+        self._store: Tier[Store] = tiers["store"]
         self._queue: Tier[Queue] | None = tiers.get("queue")
         self._cache: Tier[Cache] | None = tiers.get("cache")
         self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
@@ -121,29 +124,44 @@ class Administration:
         """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
         return next((letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id == id), None)
 
-    async def replay(self, ids: Sequence[str], *, caller: str = "") -> int:
-        """Put dead letters back on the queue. Return how many were found.
+    async def replay(self, ids: Sequence[str], restore: Restore, *, caller: str = "", force: bool = False) -> Replayed:
+        """Write those of the first `MAX_DEAD_LETTERS` dead letters again that have one of the ids.
+
+        Without `force`, skip the dead letters that could bring back a deleted key.
 
         Raises:
             RefusedByPluginError: a plugin refuses one of the dead letters. Nothing was replayed.
             UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
-            UnavailableError: the queue does not respond. Retrying is safe.
+            UnavailableError: the queue or the store does not respond. Retrying is safe.
         """
         queue, backend = self._require_administration()
+        wanted = set(ids)
+        letters = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
 
-        if self._checks is not None:  # these writes passed the checks once, but the rules may have changed
-            wanted = set(ids)
-            now = now_ms()
-            found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
-            for letter in found:
-                write = ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now)
-                refusal = self._checks.find_refusal(write)
-                if refusal:
-                    raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
-            # Replay only what was checked, which excludes the letters beyond the first `MAX_DEAD_LETTERS`.
-            ids = [letter.id for letter in found]
+        skipped = [] if force else await find_deleted(self._store, filter_puts(letters))
+        skipped_ids = {letter.id for letter in skipped}
+        letters = [letter for letter in letters if letter.id not in skipped_ids]
+        self._check_letters(letters, caller)
 
-        return await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
+        stored = await store_puts(restore, filter_puts(letters))
+        # The queue gets the deletes, and the puts that the store has refused, which become dead letters again.
+        others = sorted({letter.id for letter in letters}.difference(stored))
+        with outcome_unknown_if(bool(stored)):
+            count = await self.discard(stored) if stored else 0
+            if others:
+                count += await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(others)
+        return Replayed(count, skipped)
+
+    def _check_letters(self, letters: Sequence[DeadLetter], caller: str) -> None:
+        """Raise `RefusedByPluginError`. These writes have passed the checks once, but the rules may have changed."""
+        if self._checks is None:
+            return
+
+        for letter in letters:
+            write = ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now_ms())
+            refusal = self._checks.find_refusal(write)
+            if refusal:
+                raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many were found. Raises the errors of `replay`."""

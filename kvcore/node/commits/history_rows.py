@@ -7,12 +7,13 @@ After `RESERVED_PREFIX`, the name of a row has one of these forms::
     k<head><digest>.NN  the value of one of these versions
     p<id><stamp>k       the keys of a page of a deletion: a list of `KeptKey`
     p<id><stamp>v       the values of these keys, one after the other
+    q<id>               the record of a deletion for good, which later undos must respect: `DeletionRecord`
 
 The history must hold the largest key and the largest value that the store takes. So values have rows of their own, and
 a name has only the first bytes of a key, its *head*, and a digest of the whole key.
 
 A key reuses the rows of its values, so overwriting the key leaves no tombstones. Every row expires, so the history
-empties itself even after its settings were removed. An erasure relies on the order of the names: d < k < p.
+empties itself even after its settings were removed. An erasure relies on the order of the names: d < k < p < q.
 `kvctl sqlite repair` recognises the values of a page by their name, and keeps them even if some are damaged.
 """
 
@@ -35,6 +36,7 @@ from kvcore.node.commits.builder import CommitBuilder, SnapshotReader, row_bytes
 DELETIONS: Final = RESERVED_PREFIX + "d"
 VERSIONS: Final = RESERVED_PREFIX + "k"
 PAGES: Final = RESERVED_PREFIX + "p"
+FINAL_DELETIONS: Final = RESERVED_PREFIX + "q"
 
 MAX_NAME_BYTES: Final = 192
 _KEY_HEAD_BYTES: Final = 128
@@ -81,7 +83,7 @@ class VersionList(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeletionRecord(msgspec.Struct, array_like=True):
-    """A deletion by prefix that can be undone.
+    """A deletion by prefix.
 
     Attributes:
         author: The name of the token. Only that token may continue the deletion.
@@ -92,6 +94,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
         size_bytes: The size of its pages.
         is_complete: The deletion has reached its last page.
         pages: The number of its pages, so that an undo notices if a repair has lost a page.
+        is_undone: An undo has begun, so the deletion no longer keeps the keys of earlier deletions from coming back.
     """
 
     prefix: str
@@ -103,6 +106,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
     size_bytes: int = 0
     is_complete: bool = False
     pages: int = 0
+    is_undone: bool = False
 
 
 class KeptKey(msgspec.Struct, array_like=True, gc=False):

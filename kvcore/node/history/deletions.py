@@ -9,8 +9,8 @@
    with any other version has been written since, and is skipped.
 
 For example, a deletion with id 10 replaces version 4 of `a/1` and `a/2` with tombstones. A client then writes `a/2`,
-with version 12. The undo brings back `a/1`, and skips `a/2`. A second deletion of `a/` before the undo would not
-change that: it does not find `a/1`, so the tombstone stays.
+with version 12. The undo brings back `a/1`, and skips `a/2`. A second deletion of `a/` would not find `a/1`, and
+leave its tombstone as it is. `kvcore.node.history.overlaps` explains how the undo still notices that deletion.
 
 The purge must not remove these tombstones. A key without an entry may have been written, deleted and purged since, so
 an undo could not tell whether to bring it back. The tombstones therefore get the expiry time of the deletion, and the
@@ -61,6 +61,7 @@ from kvcore.node.commits.history_rows import (
     read_page,
 )
 from kvcore.node.commits.history_size import HistorySize
+from kvcore.node.history.overlaps import Overlaps
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
@@ -123,6 +124,7 @@ class Deletions:
         self._settings = store.settings
         self._size = size
         self._clock = clock
+        self._overlaps = Overlaps(store, clock)
         self._undone_keys = metrics.history.undone
         self._page_size = store.create_page_size(start=512 << 10, minimum=128 << 10, maximum=_MAX_PAGE_BYTES)
 
@@ -174,6 +176,11 @@ class Deletions:
         with outcome_not_applied(), _explain_refusals():  # a record without pages is invisible to clients
             await self._size.check_deletion(await self._measure(key_range, measure_until))
             return await self._store.commit(decide, lock_rows=[DELETIONS + new_id], digests=digests)
+
+    async def begin_for_good(self, prefix: str, author: str) -> None:
+        """Make sure that no undo of an earlier deletion brings back a key under `prefix`."""
+        if self._store.is_supported:
+            await self._overlaps.record_final(prefix, author)
 
     async def _measure(self, key_range: KeyRange, deadline_at: float) -> int:
         """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
@@ -287,6 +294,17 @@ class Deletions:
 
     # --- undoing ------------------------------------------------------------------------------------------------------
 
+    async def mark_undone(self, deletion_id: str) -> None:
+        """Let undos of earlier deletions bring back keys under the prefix of this deletion. Raises as `get` does."""
+
+        def decide(builder: CommitBuilder) -> None:
+            record = _read_record(builder, deletion_id)
+            if not record.is_undone:
+                record.is_undone = True
+                put_deletion(builder, Version(deletion_id), record)
+
+        await self._store.commit(decide, read_values=[DELETIONS + deletion_id])
+
     async def find_page(self, deletion_id: str, after: str | None) -> KeptPage:
         """Return the next page of a deletion. `after` is None, or comes from the previous page.
 
@@ -347,6 +365,9 @@ class Deletions:
             unknown_keys = SkippedKey(printable_name(page.keys_row), "refused", _DAMAGED_PAGE)
             return UndoResult(found.after, skipped=[unknown_keys])
 
+        prefix = (await self.get(page.deletion_id)).prefix
+        covered = await self._overlaps.find_covered(page.deletion_id, prefix, found.keys)
+
         def decide(builder: CommitBuilder) -> UndoResult:
             record = _read_record(builder, page.deletion_id)
             result = UndoResult(found.after)
@@ -361,6 +382,8 @@ class Deletions:
                 obstacle = _find_obstacle(builder, found, item)
                 if obstacle:
                     result.skipped.append(obstacle)
+                elif item.key in covered:
+                    result.skipped.append(_skip_covered(item.key, covered[item.key]))
                 elif item.key in refusals:
                     result.skipped.append(SkippedKey(item.key, "refused", str(refusals[item.key])))
                 else:
@@ -421,6 +444,12 @@ def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> Ski
     if kept_entry is None or not kept_entry.is_live(stored.now_ms):
         return SkippedKey(item.key, "expired")
     return None
+
+
+def _skip_covered(key: str, later_id: str | None) -> SkippedKey:
+    if later_id is None:
+        return SkippedKey(key, "changed", "a later deletion by prefix has removed it for good")
+    return SkippedKey(key, "changed", f"the later deletion {later_id} covers it: undo that deletion first", later_id)
 
 
 def _bring_back(builder: CommitBuilder, item: KeptKey, entry: Entry) -> None:

@@ -1,8 +1,8 @@
 """Erases the history of a key or a prefix on request: its versions, and the values that deletions keep of it.
 
 An erasure walks the rows in the order of their names: the records of deletions, then the versions, then the pages of
-deletions. So one name is enough as its cursor. A deletion that is erased as a whole loses its record before its pages,
-so an undo never finds only a part of it.
+deletions, then the records of deletions for good. So one name is enough as its cursor. A deletion that is erased as a
+whole loses its record before its pages, so an undo never finds only a part of it.
 
 Erasing whole deletions and versions only deletes rows, so it works on a full disk. Erasing the empty prefix needs no
 readable row, so it also works after an encryption key was lost.
@@ -23,6 +23,7 @@ from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import (
     DELETIONS,
+    FINAL_DELETIONS,
     PAGES,
     VERSIONS,
     DeletionRecord,
@@ -99,10 +100,16 @@ class Eraser:
             count = await self._store.commit(partial(_remove_versions, names, text), read_values=lists, lock_rows=names)
             yield count, names[-1]
 
-        # Last the pages of all deletions, because the name of a page does not show which keys it has.
+        # Then the pages of all deletions, because the name of a page does not show which keys it has.
         async for names in self._list_rows(PAGES, after):
             for page in dict.fromkeys(map(PageName.parse, names)):  # after a repair, a page may have only one row
                 yield await self._erase_from_page(page, text, is_prefix), page.values_row
+
+        # No undo can bring back a key under the prefix now, so the records that would stop it can go too.
+        if is_prefix:
+            async for names in self._list_rows(FINAL_DELETIONS, after):
+                await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
+                yield 0, names[-1]
 
     async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
         async for page in self._store.scanner.pages(KeyRange().with_prefix(prefix).after(after), _STEP_ROWS):

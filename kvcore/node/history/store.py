@@ -71,6 +71,7 @@ class HistoryStore:
         max_bytes: int = _ANY_SIZE,
         digests: Sequence[bytes] = (),
         is_dry_run: bool = False,
+        frees_space: bool = False,
         min_deadline_s: float = HEAVY_TRANSACTION_DEADLINE_S,
     ) -> T:
         """Describe a transaction to `Committer.commit`, which explains `fill`, the result and the errors.
@@ -84,6 +85,7 @@ class HistoryStore:
             max_bytes: The maximum size of `read_values` together.
             digests: The digests of the saved results that `fill` reads or saves.
             is_dry_run: Lock and write nothing.
+            frees_space: See `Transaction`.
             min_deadline_s: The lowest `Transaction.deadline_s`. Raise it if the transfer of the values can take long.
                 If this node hangs, it then also keeps its locks longer.
         """
@@ -94,6 +96,7 @@ class HistoryStore:
             digests=digests,
             read_only=is_dry_run,
             deadline_s=max(self._deadline_s, min_deadline_s),
+            frees_space=frees_space,
         )
         history_keys = set(() if is_dry_run else self.committer.filter_history_keys(client_keys))
         requester = get_requester()

@@ -237,7 +237,7 @@ class SqliteStore(Store, Status):
             return WorkResult(None, has_changes=bool(commit.writes or commit.results))
 
         try:
-            await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
+            await self._writer.run(work, frees_space=lambda: transaction.frees_space or self._counts_as_delete(commit))
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(len(result.data) for result in commit.results.values())

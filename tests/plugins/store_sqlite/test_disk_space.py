@@ -12,10 +12,11 @@ from pathlib import Path
 import apsw
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from kvcore.backends.transactions import Snapshot
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
@@ -103,6 +104,19 @@ async def test_only_a_transaction_of_deletes_works_on_a_full_disk(store: SqliteS
     await commit_entries(store, dict.fromkeys(keys[1:100], Entry(version(2))))
     assert await commit_entries(store, mixed, results) == Snapshot({keys[0]: Entry(version(1), VALUE)})
     await store.ping()
+
+
+async def test_the_record_of_a_deletion_fits_on_a_full_disk(store: SqliteStore, path: Path) -> None:
+    """It is a put, but its transaction says that it frees space."""
+    await fill_store(store, "old", VALUE)
+    take_free_space(path)
+    commit = Commit([Mutation("record", Entry(version(2), VALUE * 10))])
+    transaction = Transaction(keys=["record"], value_keys=frozenset(), max_bytes=0)
+    with pytest.raises(DiskFullError):
+        await store.transact(transaction, lambda _: commit)
+
+    await store.transact(replace(transaction, frees_space=True), lambda _: commit)
+    assert await store.get(["record"]) == [commit.writes[0].entry]
 
 
 async def test_saved_results_leave_room_for_deletes(store: SqliteStore, path: Path) -> None:

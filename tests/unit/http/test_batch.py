@@ -78,7 +78,8 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
         store(node, make_keys(201))
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted&undo=false")
         assert page.json()["data"]["deleted"] == 200
-        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=2, fence=1, raise_cache_floor=1)
+        # The scans are of the cache, of the earlier deletions, and of the keys.
+        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=3, fence=1, raise_cache_floor=1)
 
 
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:

@@ -342,15 +342,6 @@ class TestUndo:
         assert await api.values() == {"a": b"old"}
         assert api.store._entries["a"].value == b"old"
 
-    @pytest.mark.parametrize("undo", ["true", "false"])
-    async def test_a_later_deletion_that_finds_no_key_does_not_affect_it(self, api: Api, undo: str) -> None:
-        """The first deletion keeps the key, as a wastebasket does."""
-        await api.put("a")
-        deletion_id = await api.delete("a")
-        await api.delete("", undo=undo)
-        assert await api.undo(deletion_id) == (1, 0, {})
-        assert await api.values() == {"a": b"1"}
-
     async def test_opting_out_keeps_nothing(self, api: Api) -> None:
         """A deletion that finds no key is not listed either."""
         await api.put("a", "b", value=b"secret")

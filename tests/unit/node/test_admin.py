@@ -36,6 +36,11 @@ class InspectableAdministration(Administration):
         super().__init__(self.tiers, self.metrics)
 
 
+async def restore_nothing(_entries: object) -> list[Any]:
+    """Stand in for the service, in a replay that does not get as far."""
+    return []
+
+
 class DeadLetterQueue(FakeQueue):
     """Has a number of dead letters."""
 
@@ -133,7 +138,12 @@ async def test_unsupported_operations_are_refused() -> None:
         InspectableAdministration(FakeCluster(), queue=VolatileQueue()),
     )
     for admin in (without_queue, without_letters):
-        for call in (admin.dead_letters(1), admin.dead_letter("1"), admin.replay([]), admin.discard([])):
+        for call in (
+            admin.dead_letters(1),
+            admin.dead_letter("1"),
+            admin.replay([], restore_nothing),
+            admin.discard([]),
+        ):
             with pytest.raises(UnsupportedError):
                 await call
     for query in (without_queue.queue_stats(), without_queue.lag_s()):
@@ -163,7 +173,7 @@ async def test_a_dead_letter_is_found_among_the_first_thousand() -> None:
         ("queue_stats", (), "not-applied"),
         ("lag_s", (), "not-applied"),
         ("dead_letters", (1,), "not-applied"),
-        ("replay", (["0"],), "unknown"),
+        ("replay", (["0"], restore_nothing), "not-applied"),  # it lists the dead letters first
         ("discard", (["0"],), "unknown"),
     ],
 )
