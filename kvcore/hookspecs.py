@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from kvcore.backends.authenticator import AuthenticatorFactory
     from kvcore.backends.cache import Cache
+    from kvcore.backends.dependency import Dependency
     from kvcore.backends.factory import BackendFactory
     from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
     from kvcore.backends.queue import Queue
@@ -47,7 +48,7 @@ def kvcore_settings() -> type[msgspec.Struct] | None:
     in place of `-`.
 
     If the Struct has a required field and the configuration has no such table, the plugin is off: kvcore calls none of
-    its hooks that can take `plugin_settings`.
+    its hooks that can take `plugin_settings`, except `kvcore_dependencies`.
     """
 
 
@@ -75,6 +76,15 @@ def kvcore_wrap_store(
     A subclass of `StoreWrapper` is such a function. Every node and worker then uses the wrapper in place of the store.
     The wrapper of the plugin that pluggy calls first is the outermost. If the function fails, the process does not
     start.
+    """
+
+
+@hookspec
+def kvcore_dependencies(settings: Settings, plugin_settings: msgspec.Struct | None) -> Iterable[Dependency] | None:
+    """Return what a store comes to depend on when it is used with this plugin.
+
+    A node or worker that lacks a dependency of its store does not serve. So kvcore calls this hook even if the plugin
+    is off, and `plugin_settings` is then None.
     """
 
 

@@ -70,6 +70,9 @@ RESERVED_PREFIX: Final = "\U0010ffff" * 4
 TOKENS_ROW: Final = RESERVED_PREFIX + "t"
 """The row with the digests of the stored tokens. The reserved rows before it belong to the history."""
 
+DEPENDENCY_ROWS: Final = RESERVED_PREFIX + "u"
+"""Begins the rows that say what the store depends on. The name of a `Dependency` follows it."""
+
 Ack = Literal["accepted", "stored"]
 """When a write is acknowledged: as soon as the queue has it, or when the store has it.
 

@@ -30,6 +30,7 @@ from kvcore.backends.changelog import (
     RecordId,
     build_change_record,
 )
+from kvcore.backends.dependency import Dependency, DependencyState
 from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, LazyImport, require
 from kvcore.backends.gateway import Claim, Gateway, RequestKind
 from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
@@ -106,6 +107,7 @@ from kvcore.errors import (
 )
 from kvcore.hookspecs import hookimpl
 from kvcore.model import (
+    DEPENDENCY_ROWS,
     JSON,
     RESERVED_PREFIX,
     TOKENS_ROW,
@@ -139,6 +141,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "ABSENT",
+    "DEPENDENCY_ROWS",
     "JSON",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
@@ -178,6 +181,8 @@ __all__ = (
     "DeletionPosition",
     "DeletionResult",
     "Delivery",
+    "Dependency",
+    "DependencyState",
     "Diagnosis",
     "DiskFullError",
     "Draft",

@@ -325,6 +325,13 @@ def iter_wrappers(store: Store) -> Iterator[StoreWrapper]:
         store = store.inner
 
 
+def remove_wrappers(store: Store) -> Store:
+    """Return the backend inside the wrappers of a store."""
+    while isinstance(store, StoreWrapper):
+        store = store.inner
+    return store
+
+
 def find_unreadable(key: str, entry: Entry) -> UnreadableValueError | None:
     """Return the error for an entry of a store whose value is still encoded, or None if it can be used."""
     if entry.value is None or entry.media_type[:1] != "@":

@@ -19,6 +19,7 @@ from kvcore.http.routing import RouteTable
 from kvcore.http.scope import TOKEN_NAME
 from kvcore.node.auth.authentication import check_grant, is_open_by_default, report_authenticator_bug
 from kvcore.node.instance import Instance, Node
+from kvcore.node.tiers.gate import Gate
 from kvcore.system.environment import is_loopback
 from kvcore.wire.validation.errors import InvalidRequestError
 
@@ -49,7 +50,10 @@ _MIN_WAIT_S: Final = 0.01
 class RequestAuthorizer:
     """Checks the token of every request. On a node without tokens, it refuses the requests of foreign web pages."""
 
-    def __init__(self, routes: RouteTable, auth: AuthSettings, checker: Authenticator | PageGuard) -> None:
+    def __init__(
+        self, routes: RouteTable, auth: AuthSettings, checker: Authenticator | PageGuard, gate: Gate | None = None
+    ) -> None:
+        self._gate = gate or Gate()
         self._checker = checker
         self._routes = routes
         self._auth = auth
@@ -71,6 +75,9 @@ class RequestAuthorizer:
         # A node without tokens has a `PageGuard`, and every request that passes the guard may do everything.
         if isinstance(self._checker, PageGuard):
             self._checker.check(scope["method"], scope["path"], headers)
+            # The gate stops all use of the tiers. This also hides the routes that need none, such as `/admin/config`.
+            if self._gate.is_refused and self._find_rule(scope["method"], scope["path"]) != "open":
+                raise self._gate.build_error()
             grant = UNRESTRICTED
         else:
             grant = await self._authenticate(self._checker, scope)
@@ -147,8 +154,9 @@ class RequestAuthorizer:
 def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool) -> RequestAuthorizer:
     """Return the authorizer of a node or worker. With `is_mounted`, another server chooses the address."""
     settings = instance.settings
+    gate = instance.tiers["store"].gate
     if instance.authenticator is not None:
-        return RequestAuthorizer(routes, settings.auth, instance.authenticator)
+        return RequestAuthorizer(routes, settings.auth, instance.authenticator, gate)
 
     # `Host` can be checked for programs only if the process knows all its names. If other machines can reach it, they
     # may use a name that it does not know, such as the name of a service in Kubernetes.
@@ -162,7 +170,7 @@ def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool
     guard = PageGuard(
         routes, hosts=settings.http.hosts, origins=settings.http.cors_origins, programs_use_any_host=not knows_names
     )
-    return RequestAuthorizer(routes, settings.auth, guard)
+    return RequestAuthorizer(routes, settings.auth, guard, gate)
 
 
 def get_grant(scope: Any) -> Grant:

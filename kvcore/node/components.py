@@ -15,6 +15,7 @@ from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
+from kvcore.node.dependencies import DependencyGuard
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
@@ -36,6 +37,7 @@ class Components(NamedTuple):
     cache: CacheCoordinator
     identity: IdentityTracker
     token_store: TokenStore | None
+    dependencies: DependencyGuard
 
     def build_worker(self, feed: Feed | None = None) -> Worker:
         """Return a worker for the queue of these components."""

@@ -61,6 +61,7 @@ class HealthCheck:
         self._tasks = components.tasks
         self._migration = components.migration
         self._identity = components.identity
+        self._dependencies = components.dependencies
 
     async def run(self) -> Health:
         """Ping all tiers, and combine the results with the problems of the process. Update `start_problem` too."""
@@ -76,19 +77,33 @@ class HealthCheck:
         store_problem = components["store"].detail if components["store"].status == "up" else ""
         if "store" not in usable:
             store_problem = self._migration.problem or store_problem
-        token_problem = await self._check_stored_tokens() if "store" in usable else ""
 
-        # The start is complete once the store is up, the queue does not object to it, and the stored tokens were read.
+        gate = self._tiers["store"].gate
+        may_serve = await self._dependencies.check() if "store" in usable else not gate.is_refused
+        gate_problem = "" if may_serve else gate.problem
+        token_problem = await self._check_stored_tokens() if "store" in usable and may_serve else ""
+
+        # The start is complete once the store is up, the process has what the store depends on, the queue does not
+        # object to the store, and the stored tokens were read.
         if self.start_problem:
             failure = f"cannot use the store: {store_problem or components['store'].detail}"
-            self.start_problem = redact(self._identity.objection if "store" in usable else failure)
+            start_problem = gate_problem or (self._identity.objection if "store" in usable else failure)
             if self._token_store is not None and self._token_store.awaits_first_read:
-                self.start_problem = self.start_problem or redact(token_problem)
+                start_problem = start_problem or token_problem
+            if not start_problem:
+                await self._dependencies.start_recording()
+            self.start_problem = redact(start_problem)
 
         # Read the info first, because a function that fails becomes a problem of its plugin.
         info = {name: number for lifespan in self._process.lifespans for name, number in lifespan.read_info().items()}
         file_problem = _BROKEN_FILE if count_broken_files(self._resolved) else ""
-        own_problems = [self._process.detail, self._process.memory.problem, self._tasks.problem, file_problem]
+        own_problems = [
+            gate_problem,
+            self._process.detail,
+            self._process.memory.problem,
+            self._tasks.problem,
+            file_problem,
+        ]
         own_problems += [lifespan.problem for lifespan in self._process.lifespans]
         detail = "; ".join(filter(None, [store_problem, token_problem, self._invalidator.problem, *own_problems]))
 
@@ -104,7 +119,7 @@ class HealthCheck:
         if "store" in usable and len(tried) < len(self._tiers):  # the store has replied during this check
             problems.append("the cache or the queue has not been tried yet")
 
-        is_operational = self._process.is_operational(usable) and not self._tasks.is_crash_looping
+        is_operational = may_serve and self._process.is_operational(usable) and not self._tasks.is_crash_looping
         status_with_problems = "degraded" if is_operational else "unhealthy"
 
         return Health(

@@ -145,7 +145,8 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
             set_node_name(instance.tag)
             app = build_worker_app(instance)
             async with run_plugins(instance, plugins):
-                task = asyncio.create_task(instance.worker.run(), name="worker")
+                gate = instance.tiers["queue"].gate
+                task = asyncio.create_task(gate.run_when_open(instance.worker.run), name="worker")
                 try:
                     await WorkerServer(app, instance, task, tls).serve([listener])
                 finally:

@@ -17,7 +17,6 @@ from kvcore.backends.store import Store
 from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
-    BackendError,
     DamagedStoreError,
     KvcoreError,
     RejectedByStoreError,
@@ -187,29 +186,6 @@ class TokenStore:
         # The known tokens are still right if their own version has become unreadable. Another version may revoke some.
         if current is None or row.version != current.version:
             self.authenticator.forget_stored()
-
-
-async def warn_of_unused_tokens(store: Tier[Store]) -> None:
-    """Log a warning if the store has tokens. This is for a node that asks for none, because none are configured.
-
-    A store that was restored without the token file would otherwise be open to everyone without a word.
-    """
-    get = store.without_breaker().guarded("read_tokens", store.backend.get, results_for="all")
-    row = None
-    while row is None:
-        try:
-            (entry,) = await get([TOKENS_ROW])
-            row = decode_row(entry)
-        except (DamagedStoreError, BackendError):  # the store has responded, and another try would fail too
-            return
-        except UnavailableError:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-
-    if row.tokens or row.damage:
-        logger.warning(
-            "the store has tokens, but this node asks for none, so everyone who reaches the node can read and write."
-            ' To ask for tokens, set auth.file to your token file. If the node should be open, set auth.mode = "none"'
-        )
 
 
 def describe_damage(row: TokenRow) -> str:

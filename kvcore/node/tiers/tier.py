@@ -43,6 +43,7 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.bisection import PROBE, BulkCall
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tiers.deadlines import Deadlines, Timeout
+from kvcore.node.tiers.gate import Gate
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
 
@@ -83,6 +84,7 @@ class Tier(Generic[B]):
         on_state_change: Called with each new state of the circuit breaker.
         on_refused: Called for each call that the circuit breaker refused.
         tracer: Makes a span for each call.
+        gate: Stops all calls while it is closed.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class Tier(Generic[B]):
         on_state_change: Callable[[BreakerState], None] = lambda state: None,
         on_refused: Callable[[], None] = lambda: None,
         tracer: Tracer | None = None,
+        gate: Gate | None = None,
     ) -> None:
         self.kind = kind
         self.backend = backend
@@ -116,6 +119,7 @@ class Tier(Generic[B]):
         self.write_breaker = create_breaker(f"writing to {self.name}")
         self.breaker_for_calls: CircuitBreaker | None = self.breaker
 
+        self.gate = gate or Gate()
         self.tracer = tracer
         self.call_observer = call_observer
 
@@ -203,6 +207,8 @@ class _GuardedMethod:
 
     async def call(self, *args: Any, **kwargs: Any) -> Any:
         """Call the backend. Except for `ping` and consuming, every call to a tier passes this function."""
+        if self.tier.gate.problem:
+            raise self.tier.gate.build_error()
         if self.breaker is not None:
             self.breaker.acquire()
         started_at = time.perf_counter()

@@ -6,13 +6,21 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvcore.plugin import LazyImport, Store, StoreWrapper, hookimpl
+from kvcore.plugin import Dependency, LazyImport, Store, StoreWrapper, hookimpl
+from kvcore_store_encryption.dependency import build_dependency
 from kvcore_store_encryption.settings import EncryptionSettings
 
 if TYPE_CHECKING:
     import typer
 
-__all__ = ("EncryptionSettings", "kvcore_commands", "kvcore_routes", "kvcore_settings", "kvcore_wrap_store")
+__all__ = (
+    "EncryptionSettings",
+    "kvcore_commands",
+    "kvcore_dependencies",
+    "kvcore_routes",
+    "kvcore_settings",
+    "kvcore_wrap_store",
+)
 
 
 @hookimpl
@@ -28,6 +36,12 @@ def kvcore_wrap_store(plugin_settings: EncryptionSettings) -> Callable[[Store], 
     """Return the wrapper."""
     wrapper = LazyImport("kvcore_store_encryption.store:EncryptedStore", extra="encryption").load()
     return partial(wrapper, settings=plugin_settings)
+
+
+@hookimpl
+def kvcore_dependencies(plugin_settings: EncryptionSettings | None) -> Iterable[Dependency]:
+    """Return the encryption keys as a dependency of the store."""
+    return [build_dependency(plugin_settings)]
 
 
 @hookimpl

@@ -9,13 +9,14 @@ so it never overwrites a concurrent write.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from kvcore.plugin import (
+    DEPENDENCY_ROWS,
     Capability,
     Commit,
     Entry,
@@ -86,16 +87,21 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
         raise RequestError(f"a node encrypts with {store.current_key_id}, not {request.key_id}: run the command again")
 
     writes, failures = _reencode(store, entries)
-    rewritten = await _write_if_unchanged(store.inner, writes) if writes else 0
+    rewritten = await _write_if_unchanged(store.inner, writes) if writes else []
 
     return RewritePage(
-        checked=len(entries),
-        old=len(writes),
-        rewritten=rewritten,
+        checked=_count_values(entries),
+        old=_count_values(write.key for write in writes),
+        rewritten=_count_values(write.key for write in rewritten),
         failures=failures,
         # If only a part of the page was read, the next request continues after the last key of that part.
         after=page.after if len(entries) == len(keys) else keys[len(entries) - 1],
     )
+
+
+def _count_values(keys: Iterable[str]) -> int:
+    """Count keys, except the rows that say what the store depends on, which an operator knows nothing of."""
+    return sum(not key.startswith(DEPENDENCY_ROWS) for key in keys)
 
 
 def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tuple[list[Mutation], dict[str, str]]:
@@ -119,8 +125,8 @@ def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tup
     return writes, failures
 
 
-async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> int:
-    """Commit the writes whose keys still have the version that was read. Return how many."""
+async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> Sequence[Mutation]:
+    """Commit the writes whose keys still have the version that was read. Return these writes."""
     commit = Commit()
 
     def decide(snapshot: Snapshot) -> Commit:
@@ -135,4 +141,4 @@ async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> int:
     await store.transact(
         Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, deadline_s=_TRANSACTION_DEADLINE_S), decide
     )
-    return len(commit.writes)
+    return commit.writes

@@ -13,6 +13,9 @@ from kvcore.plugin import SHOULD_AGREE, Secret
 WRAPPER_NAME: Final = "encryption"
 PLAINTEXT: Final = "plaintext"
 """The word that stands for "not encrypted" in the list of keys. It is also used as the id of that entry."""
+SETTING: Final = "plugins.store_encryption.keys"
+FORMAT: Final = b"\x01"
+"""The first byte of an encrypted value. The id of its key follows."""
 KEY_ID_BYTES: Final = 4
 _KEY_BYTES: Final = 32
 _ADVICE: Final = "create a key with `openssl rand -base64 32`"
@@ -62,3 +65,8 @@ def parse_keys(text: str) -> dict[str, bytes]:
             raise ValueError(f"entry {number} of keys is neither 32 bytes in base64 nor `{PLAINTEXT}`: {_ADVICE}")
 
     return keys
+
+
+def read_key_id(data: bytes) -> str:
+    """Return the id of the key with which a value is encrypted."""
+    return data[len(FORMAT) : len(FORMAT) + KEY_ID_BYTES].hex()

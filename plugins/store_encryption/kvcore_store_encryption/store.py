@@ -19,16 +19,23 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from kvcore.plugin import Entry, Store, StoreWrapper, UnreadableValueError
-from kvcore_store_encryption.settings import KEY_ID_BYTES, PLAINTEXT, WRAPPER_NAME, EncryptionSettings, parse_keys
+from kvcore_store_encryption.settings import (
+    FORMAT,
+    KEY_ID_BYTES,
+    PLAINTEXT,
+    SETTING,
+    WRAPPER_NAME,
+    EncryptionSettings,
+    parse_keys,
+    read_key_id,
+)
 
 logger = logging.getLogger(__name__)
 
-_FORMAT: Final = b"\x01"
 _SALT_BYTES: Final = 12
 _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
-_HEADER_BYTES: Final = len(_FORMAT) + KEY_ID_BYTES + _SALT_BYTES + _NONCE_BYTES
-_SETTING: Final = "plugins.store_encryption.keys"
+_HEADER_BYTES: Final = len(FORMAT) + KEY_ID_BYTES + _SALT_BYTES + _NONCE_BYTES
 _DAMAGED: Final = "it was changed or moved in the database: restore it from a backup, or replace it"
 
 
@@ -53,7 +60,7 @@ class EncryptedStore(StoreWrapper):
 
     def get_key_id(self, stored: Entry) -> str:
         """Return the id of the key with which an entry of the inner store is encrypted, or `PLAINTEXT`."""
-        return _read_key_id(stored.value or b"") if self.match_label(stored.media_type) else PLAINTEXT
+        return read_key_id(stored.value or b"") if self.match_label(stored.media_type) else PLAINTEXT
 
     def describe(self) -> str:
         return " ".join(self._load_keys())
@@ -63,19 +70,19 @@ class EncryptedStore(StoreWrapper):
         if key_id == PLAINTEXT:
             return None
 
-        header = _FORMAT + bytes.fromhex(key_id) + os.urandom(_SALT_BYTES + _NONCE_BYTES)
+        header = FORMAT + bytes.fromhex(key_id) + os.urandom(_SALT_BYTES + _NONCE_BYTES)
         cipher, nonce = _derive_cipher(secret, header)
         return header + cipher.encrypt(nonce, value, _associated_data(key, media_type))
 
     def decode(self, key: str, data: bytes, media_type: str) -> bytes:
-        if len(data) < self.max_growth_bytes or not data.startswith(_FORMAT):
+        if len(data) < self.max_growth_bytes or not data.startswith(FORMAT):
             raise UnreadableValueError(_DAMAGED)
 
         keys = self._load_keys()
-        key_id = _read_key_id(data)
+        key_id = read_key_id(data)
         if key_id not in keys:
             raise UnreadableValueError(
-                f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {_SETTING}"
+                f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}"
             )
 
         cipher, nonce = _derive_cipher(keys[key_id], data[:_HEADER_BYTES])
@@ -90,7 +97,7 @@ class EncryptedStore(StoreWrapper):
         if PLAINTEXT not in self._load_keys():
             raise UnreadableValueError(
                 f"it is not encrypted: if it is from before encryption was on, add `{PLAINTEXT}` to the end of"
-                f" {_SETTING}, and run `kvctl encryption rewrite`"
+                f" {SETTING}, and run `kvctl encryption rewrite`"
             )
 
     def _load_keys(self) -> dict[str, bytes]:
@@ -104,12 +111,8 @@ class EncryptedStore(StoreWrapper):
 
     def _log_keys(self) -> None:
         if next(iter(self._keys)) == PLAINTEXT:
-            logger.warning("new values are not encrypted, because `%s` is the first of %s", PLAINTEXT, _SETTING)
+            logger.warning("new values are not encrypted, because `%s` is the first of %s", PLAINTEXT, SETTING)
         logger.info("the ids of the encryption keys are %s", ", ".join(self._keys))
-
-
-def _read_key_id(data: bytes) -> str:
-    return data[len(_FORMAT) : len(_FORMAT) + KEY_ID_BYTES].hex()
 
 
 def _derive_cipher(secret: bytes, header: bytes) -> tuple[AESGCM, bytes]:

@@ -107,15 +107,15 @@ def test_no_value_is_in_the_files_of_postgresql(database: Database) -> None:
     assert search(tables, rewritten) == set()
 
 
-@pytest.mark.parametrize(("wrong", "reason"), [({KEYS: NEW}, OLD_ID), ({}, "store wrapper")], ids=["wrong", "missing"])
-def test_a_wrong_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, wrong: dict[str, str], reason: str) -> None:
+@pytest.mark.parametrize("keys", [f"{NEW} plaintext", "plaintext"], ids=["other", "none"])
+def test_a_lost_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, keys: str) -> None:
     """Only requests that need such a value fail. All is back with the right key, also what was written meanwhile."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
     with running_node(settings | {KEYS: OLD}) as node, Client(node.url) as client:
         start = client.changes().cursor
         counter = client.increment("a", 7, idempotency_key="first")
         client.put("replaced", 1)
-    with running_node(settings | wrong) as node, Client(node.url, retries=Retries(tries=1)) as client:
+    with running_node(settings | {KEYS: keys}) as node, Client(node.url, retries=Retries(tries=1)) as client:
         calls = (
             lambda: client.get("a"),
             lambda: client.get("a", from_store=True),
@@ -127,9 +127,9 @@ def test_a_wrong_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, wrong
             lambda: client.page(values=True),
         )
         for call in calls * 10:  # enough to open a circuit breaker
-            with pytest.raises(UnreadableValueError, match=reason):
+            with pytest.raises(UnreadableValueError, match=OLD_ID):
                 call()
-        with pytest.raises(UnavailableError, match=reason) as caught:
+        with pytest.raises(UnavailableError, match=OLD_ID) as caught:
             client.increment("a", 7, idempotency_key="first")
         assert caught.value.outcome == "unknown"
 
@@ -144,7 +144,7 @@ def test_a_wrong_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, wrong
             assert changes["a"].deleted is False
             assert changes["a"].size_bytes == 1
             assert changes["a"].version == counter.version
-            with pytest.raises(UnreadableValueError, match=reason):
+            with pytest.raises(UnreadableValueError, match=OLD_ID):
                 _ = changes["a"].value
         assert client.health().status == "healthy"
         assert kvctl("encryption", "rewrite", "--url", node.url).exit_code == 1

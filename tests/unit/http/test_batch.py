@@ -71,6 +71,7 @@ async def get(client: httpx.AsyncClient, keys: list[str], **headers: str) -> lis
 async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
     """This holds for the puts and the deletes of a batch, and for the deletion of a page."""
     async with serve_node(FakePlugin(), queue__backend=queue, auth__mode="none") as (node, client):
+        calls(node)  # those of the start
         for operation in ({"op": "put", "value": 1}, {"op": "delete"}):
             await run(client, *(operation | {"key": key} for key in make_keys(200)))
             assert calls(node) == WRITES_BY_QUEUE[queue]
@@ -85,6 +86,7 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:
     """With `Cache-Control: no-cache` only the store is asked."""
     async with serve_node(FakePlugin(), auth__mode="none") as (node, client):
+        calls(node)  # those of the start
         store(node, make_keys(1000))
         assert {result["value"] for result in await get(client, make_keys(1000))} == {1}
         assert calls(node) == Counter(read=1, reserve=1, install=1, get=1)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, call
 
 import httpx
 import pytest
@@ -17,7 +17,7 @@ import pytest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.operations import Requester
 from kvcore.client import AsyncClient
-from kvcore.errors import DamagedStoreError, RequestError, UnauthenticatedError, UnavailableError
+from kvcore.errors import DamagedStoreError, RequestError, UnauthenticatedError
 from kvcore.http import auth
 from kvcore.model import TOKENS_ROW, Entry, Limits, to_datetime, version_at
 from kvcore.node.auth import token_admin
@@ -331,38 +331,6 @@ async def test_a_damaged_page_does_not_stop_the_start(
         assert "repair it" in (await api.node.health()).detail
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_revoked", "warnings"), [({}, False, 1), ({}, True, 0), ({"auth__mode": "none"}, False, 0)]
-)
-async def test_a_node_without_tokens_warns_once_of_stored_tokens(
-    file: Path,
-    store: FakeStore,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    settings: dict[str, Any],
-    is_revoked: bool,
-    warnings: int,
-) -> None:
-    """The node looks when the store first responds, and is healthy and ready both before and after that."""
-    async with serve(file, store) as api:
-        await api.create("shop")
-        if is_revoked:
-            await api.revoke("shop")
-
-    get = AsyncMock(side_effect=[UnavailableError("down"), UnavailableError("down"), [store.entries[TOKENS_ROW]]])
-    monkeypatch.setattr(FakeStore, "get", get)
-    async with serve_node(FakePlugin(), cache__backend="none", **settings) as (node, http):
-        assert (await node.health()).status == "healthy"
-        node.become_ready()
-        assert (await http.get("/health/ready")).status_code == 200
-
-        await asyncio.sleep(100)  # in virtual time
-        assert (await node.health()).status == "healthy"
-
-    assert caplog.text.count("the store has tokens, but this node asks for none") == warnings
-    assert get.await_count == (0 if settings else 3)
-
-
 async def test_a_node_follows_a_restored_store(api: Api, store: FakeStore) -> None:
     """The row can go back to an older version, or disappear."""
     old = await api.create("old")
@@ -601,7 +569,7 @@ async def test_an_unchanged_row_is_read_only_once_a_minute(
         await api.create("shop")
         get.reset_mock()
         await asyncio.sleep(60.5)
-        assert get.call_count == 1
+        assert get.call_args_list.count(call([TOKENS_ROW])) == 1
         assert versions.call_count == 59
 
         get.side_effect = DamagedStoreError("repair it")

@@ -227,6 +227,7 @@ async def test_a_cancelled_call_is_counted_as_cancelled() -> None:
     """It is neither a success nor a failure."""
     async with running_node() as node:
         get_backend(node, "store").faults.always = "hang"
+        get_backend(node, "store").faults.calls.clear()
         scan = asyncio.create_task(node.service.scan("", limit=1))
         await wait_until(lambda: get_backend(node, "store").faults.calls["scan"])
         scan.cancel()

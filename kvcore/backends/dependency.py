@@ -1,0 +1,35 @@
+"""What a store depends on, for the hook `kvcore_dependencies`."""
+
+from collections.abc import Awaitable, Callable
+from typing import Literal
+
+import msgspec
+
+from kvcore.backends.store import Store
+
+DependencyState = Literal["used", "missing", "given-up"]
+"""What the settings of a process say about a dependency.
+
+    used      The process has it, so the store remembers it.
+    missing   The settings do not mention it, so the process does not serve a store that remembers it.
+    given-up  A setting turns it off on purpose, so the store forgets it.
+"""
+
+
+class Dependency(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that every process of a store must have once one of them has used it, such as encryption keys.
+
+    Attributes:
+        name: The name under which the store remembers it, so it must never change.
+        get_state: Returns the state in this process. It is called every second, so it can follow a file that changes.
+        refusal: The message of a process in which it is missing. Name the setting that provides the dependency, and
+            the setting that gives it up.
+        inspect: Looks at the data for signs that the process cannot serve it, even if the store remembers nothing. It
+            takes the store without its wrappers, and returns the message of the refusal or an empty string. It is
+            called at each start unless the dependency is given up, so it must read only a few keys.
+    """
+
+    name: str
+    get_state: Callable[[], DependencyState]
+    refusal: str
+    inspect: Callable[[Store], Awaitable[str]] | None = None

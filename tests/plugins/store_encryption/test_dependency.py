@@ -1,0 +1,110 @@
+"""A process that lacks the encryption keys of its store does not serve it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvcore.asgi import create_app
+from kvcore.errors import SettingsError
+from kvcore.node.dependencies import DependencyGuard
+from kvcore.system.reloading import reload_all
+from kvcore_store_encryption.settings import parse_keys
+from tests.support.encrypted_nodes import new_key
+
+OLD, NEW = new_key(), new_key()
+(OLD_ID,), (NEW_ID,) = parse_keys(OLD), parse_keys(NEW)
+
+
+@asynccontextmanager
+async def serve(folder: Path, keys: str = "") -> AsyncIterator[httpx.AsyncClient]:
+    """Yield a client of a node on SQLite. Without keys, the plugin is off."""
+    (folder / "keys").write_text(keys)
+    plugins = {"store_encryption": {"keys_file": str(folder / "keys")}} if keys else {}
+    app = create_app({"store": {"sqlite": {"path": str(folder / "kvcore.db")}}, "plugins": plugins})
+    async with (
+        app.lifespan(),
+        httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as http,
+    ):
+        yield http
+
+
+async def start(folder: Path, keys: str = "") -> str:
+    """Start a node, and stop it. Return why it has refused to start, or an empty string."""
+    try:
+        async with serve(folder, keys):
+            return ""
+    except SettingsError as error:
+        return str(error)
+
+
+async def rewrite(http: httpx.AsyncClient, key_id: str) -> int:
+    """Rewrite a small store, and return the number of its values."""
+    page = (await http.post("/admin/encryption/rewrite", json={"key_id": key_id})).raise_for_status().json()
+    assert not page["failures"]
+    return int(page["checked"])
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+async def test_missing_and_wrong_keys_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
+) -> None:
+    """An earlier release has written no record, so the values count too. A refused start changes nothing."""
+
+    async def record_nothing(_: DependencyGuard) -> None:
+        pass
+
+    with monkeypatch.context() as patch:
+        if not has_record:
+            patch.setattr(DependencyGuard, "start_recording", record_nothing)
+        async with serve(tmp_path, OLD) as http:
+            if not has_record:
+                await http.put("/kv/a", content=b"secret")
+
+    refusal = await start(tmp_path)
+    assert "plugins.store_encryption.keys_file" in refusal
+    assert "`plaintext`" in refusal
+    assert f"with the key {OLD_ID}, but this process has {NEW_ID}" in await start(tmp_path, NEW)
+    assert await start(tmp_path, OLD) == ""
+
+
+async def test_encryption_is_turned_on_and_off_without_a_restart(tmp_path: Path) -> None:
+    """The steps of the README. The rewrite does not count the record among the values."""
+    async with serve(tmp_path) as http:
+        await http.put("/kv/a", content=b"secret")
+
+    for before, after, key_id in (
+        (f"plaintext {OLD}", f"{OLD} plaintext", OLD_ID),
+        (f"{OLD} {NEW}", f"{NEW} {OLD}", NEW_ID),
+        (f"{NEW} plaintext", f"plaintext {NEW}", "plaintext"),
+    ):
+        async with serve(tmp_path, before) as http:
+            (tmp_path / "keys").write_text(after)
+            reload_all()
+            assert await rewrite(http, key_id) == 1
+        assert (await start(tmp_path) == "") is (key_id == "plaintext")
+
+    async with serve(tmp_path) as http:
+        assert (await http.get("/kv/a")).content == b"secret"
+
+
+async def test_the_plugin_is_needed_until_the_values_are_rewritten(tmp_path: Path) -> None:
+    """`plaintext` on the first line is only the first step back."""
+    async with serve(tmp_path, OLD) as http:
+        await http.put("/kv/a", content=b"secret")
+    assert await start(tmp_path, f"plaintext {OLD}") == ""
+    assert "kvctl encryption rewrite" in await start(tmp_path)
+
+
+async def test_a_store_goes_on_after_its_key_was_lost(tmp_path: Path) -> None:
+    """One start with `plaintext` after the new key is enough."""
+    async with serve(tmp_path, OLD) as http:
+        await http.put("/kv/a", content=b"secret")
+    assert await start(tmp_path, f"{NEW} plaintext") == ""
+
+    async with serve(tmp_path, NEW) as http:
+        assert OLD_ID in (await http.get("/kv/a")).text
