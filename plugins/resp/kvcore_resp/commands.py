@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvcore.plugin import RequestKind
-from kvcore_resp import handshake, keys, listings, strings, transactions
+from kvcore_resp import counters, handshake, keys, listings, strings, transactions
 from kvcore_resp.operations import KeyOperation
 from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
@@ -101,11 +101,12 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"getset": KeyCommand(3, "write", strings.getset),
     b"getdel": KeyCommand(2, "delete", strings.getdel),
     b"getex": KeyCommand(-2, "write", strings.getex),
-    b"incr": KeyCommand(2, "write", strings.incrby),
-    b"decr": KeyCommand(2, "write", strings.decrby),
-    b"incrby": KeyCommand(3, "write", strings.incrby),
-    b"decrby": KeyCommand(3, "write", strings.decrby),
-    b"incrbyfloat": KeyCommand(3, "write", strings.incrbyfloat),
+    b"incr": KeyCommand(2, "write", counters.incrby),
+    b"decr": KeyCommand(2, "write", counters.decrby),
+    b"incrby": KeyCommand(3, "write", counters.incrby),
+    b"decrby": KeyCommand(3, "write", counters.decrby),
+    b"incrbyfloat": KeyCommand(3, "write", counters.incrbyfloat),
+    b"increx": KeyCommand(-2, "write", counters.increx),
     b"del": KeyCommand(-2, "delete", keys.delete),
     b"unlink": KeyCommand(-2, "delete", keys.delete),
     b"delex": KeyCommand(-2, "delete", keys.delex),

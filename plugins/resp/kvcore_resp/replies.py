@@ -67,6 +67,18 @@ class WrongPasswordError(UnauthenticatedError):
 class Text(bytes):
     """Text for people, which RESP3 calls a verbatim string."""
 
+    def to_resp3(self) -> bytes:
+        """Return the reply in RESP3."""
+        return b"=%d\r\ntxt:%b\r\n" % (len(b"txt:") + len(self), self)
+
+
+class Double(bytes):
+    """The text of a number. It is a double in RESP3, and a bulk string in RESP2 and for scripts."""
+
+    def to_resp3(self) -> bytes:
+        """Return the reply in RESP3."""
+        return b",%b\r\n" % self
+
 
 class NullArray:
     """The reply to an `EXEC` after a watched key has changed."""
@@ -81,8 +93,8 @@ Reply: TypeAlias = (
 def encode(reply: Reply, protocol: int) -> bytes:
     """Return a reply in version 2 or 3 of the protocol."""
     if isinstance(reply, bytes):
-        if protocol == 3 and isinstance(reply, Text):
-            return b"=%d\r\ntxt:%b\r\n" % (len(b"txt:") + len(reply), reply)
+        if protocol == 3 and isinstance(reply, (Text, Double)):
+            return reply.to_resp3()
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
     if isinstance(reply, str):
         return b"+%b\r\n" % reply.encode()

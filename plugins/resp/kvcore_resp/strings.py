@@ -8,10 +8,8 @@ from functools import partial
 from typing import Final
 
 from kvcore.plugin import Draft, Write
-from kvcore_resp.floats import add_floats, parse_float
 from kvcore_resp.operations import (
     EXPIRY_UNITS,
-    INTEGERS,
     MISSING_CONDITIONS,
     Database,
     KeyOperation,
@@ -205,47 +203,6 @@ def getex(database: Database, name: bytes, *words: bytes) -> KeyOperation:
         if expires_at_ms is not None or removes_expiry:
             draft.write(build_put(key, current, expires_at_ms, draft.now_ms))
         return current.value
-
-    return KeyOperation([key], apply, [key])
-
-
-def incrby(database: Database, name: bytes, amount: bytes = b"1") -> KeyOperation:
-    """`INCRBY key amount` and `INCR key`."""
-    return _add(database.key(name), parse_integer(amount))
-
-
-def decrby(database: Database, name: bytes, amount: bytes = b"1") -> KeyOperation:
-    """`DECRBY key amount` and `DECR key`."""
-    increment = -parse_integer(amount)
-    if increment not in INTEGERS:
-        raise CommandError("decrement would overflow")
-    return _add(database.key(name), increment)
-
-
-def _add(key: str, amount: int) -> KeyOperation:
-    def apply(draft: Draft) -> Reply:
-        current = draft.get(key)
-        count = amount if current is None else amount + parse_integer(current.value or b"")
-        if count not in INTEGERS:
-            raise CommandError("increment or decrement would overflow")
-
-        draft.write(Write(key, b"%d" % count, expires_at_ms=None if current is None else current.expires_at_ms))
-        return count
-
-    return KeyOperation([key], apply, [key])
-
-
-def incrbyfloat(database: Database, name: bytes, amount_word: bytes) -> KeyOperation:
-    """`INCRBYFLOAT key amount`."""
-    key = database.key(name)
-    amount = parse_float(amount_word)
-
-    def apply(draft: Draft) -> Reply:
-        current = draft.get(key)
-        total = add_floats(parse_float(b"0" if current is None else current.value or b""), amount)
-
-        draft.write(Write(key, total, expires_at_ms=None if current is None else current.expires_at_ms))
-        return total
 
     return KeyOperation([key], apply, [key])
 

@@ -70,6 +70,8 @@ _FORMS: Final = {
         "'PEXPIRE', K, 7e8", "'EXPIRE', K, -1", "'PERSIST', K", "'PING'", "'ECHO', N",
         "'GETRANGE', K, I, I", "'TOUCH', K, K", "'RENAMENX', K, K", "'MSETEX', 1, K, S, 'NX', 'PXAT', 4e12",
         "'INCRBYFLOAT', KEYS[3], I / 4", "'GETEX', K", "'STRLEN', K", "'GET'", "'SET', K, B", "'SET', K, T",
+        "'INCREX', K, 'BYINT', I, 'UBOUND', I", "'INCREX', K, 'LBOUND', I, 'SATURATE', 'PXAT', 4e12, 'ENX'",
+        "'INCREX', KEYS[3], 'BYFLOAT', I / 4, 'LBOUND', I",
     ],
     "statement": [
         "x = V", "x = V", "redis.call(W)", "redis.call(W)", "redis.pcall(W)", "if B then A else A end",

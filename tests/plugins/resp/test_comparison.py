@@ -69,6 +69,27 @@ class Generator:
             elif name.startswith(("EX", "PX")):
                 yield self.expiry(name)
 
+    def increx(self, key: str) -> Words:
+        """Return an `INCREX` whose options are in any order, and seldom conflict."""
+        pick = self.pick
+        kind, odd_numbers = pick(*[("BYINT", NUMBERS)] * 2, ("BYFLOAT", FLOATS))
+
+        def number(*usual: int) -> Any:
+            return pick(*usual) if self.random.random() < 0.8 else pick(*odd_numbers)
+
+        unit = pick("EX", "PX", "EXAT", "PXAT")
+        choices: list[Words] = [
+            (kind, number(-9, -7, -1, 0, 1, 2)),
+            ("LBOUND", number(-2, 0, 6, 7)),
+            ("ubound", number(0, 7, 8, 9)),
+            ("SATURATE",),
+            pick(*[(unit, self.expiry(unit))] * 3, ("PERSIST",)),
+        ]
+        options = [option for option in choices if self.random.random() < 0.6]
+        options += pick(*[[]] * 6, [("ENX",)], [("ENX",)], [pick(*choices, ("BYINT", 1), ("PERSIST",), ("KEEPTTL",))])
+        self.random.shuffle(options)
+        return ("INCREX", key, *(word for option in options for word in option))
+
     def on_keys(self, *keys: str) -> Words:
         """Return a command that `MULTI` allows, on two given keys or on any keys."""
         pick = self.pick
@@ -88,6 +109,7 @@ class Generator:
             lambda: (pick("MSET", "MSETNX"), key, value, other, 7),
             lambda: ("GETEX", key, *self.options("PERSIST EX PX EXAT PXAT NX")),
             lambda: (pick("INCRBY", "DECRBY"), key, pick(*NUMBERS)),
+            *[lambda: self.increx(key)] * 2,
             lambda: ("DELEX", key, *pick((), ("IFEQ", value), ("ifeq", 7))),
             lambda: (expire, key, self.expiry(unit), *self.options("NX XX GT LT GT LT GET")),
             lambda: pick(("PING",), ("PING", value), ("ECHO", value), ("UNWATCH",), ("NOSUCH", "a"), ("NOSUCH",)),
@@ -191,8 +213,8 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     with ExitStack() as stack:
         stack.callback(server.stop)
         server.start()
-        if stack.enter_context(Wire(port))("DELEX", "a") != 0:
-            pytest.skip("the comparison needs Redis 8.4 or newer")
+        if stack.enter_context(Wire(port))("INCREX", "a") != [1, 1]:
+            pytest.skip("the comparison needs Redis 8.8 or newer")
         yield port
 
 
@@ -310,6 +332,11 @@ SET a 1 PX 9223372036854775807 | EXPIRE a 9223372036854775807 | DECRBY a -922337
 SCAN 0 COUNT 99 MATCH | SCAN 0 x 1 | SCAN 0 COUNT 99 MATCH a TYPE STRING | SCAN 0 COUNT 99 TYPE hash
 SET a 1 EX 5000 | INCRBYFLOAT a .25 | INCRBYFLOAT a -1.75e0 | INCRBYFLOAT a 0x1.8p1 | INCRBYFLOAT a 1e-4940 | INCR a
 SET b inf | INCRBYFLOAT b -inf | INCRBYFLOAT a 1e-5000 | SET b x | INCRBYFLOAT b inf | RENAMENX a a | RENAMENX none none
+SET a 1.50 | INCREX a BYFLOAT 1 UBOUND 2 | INCREX a BYFLOAT 1 UBOUND 2.25 SATURATE | INCREX a BYFLOAT -1e-20 | INCREX a
+INCREX a BYFLOAT 1 LBOUND inf | INCREX a BYFLOAT 1 LBOUND inf UBOUND inf | INCREX a BYFLOAT 1 LBOUND inf UBOUND inf SATURATE
+SET a inf | INCREX a BYFLOAT 1 | SET a 9223372036854775807 | INCREX a | INCREX a SATURATE | INCREX a UBOUND -5 SATURATE
+SET a 5 | INCREX a UBOUND 5 EX 5000 | TTL a | INCREX a UBOUND 5 EX 5000 SATURATE | INCREX a EXAT 5 ENX | INCREX a ENX ENX EX 5
+WATCH a | INCREX a UBOUND 0 | MULTI | EXEC | WATCH a | INCREX a BYINT 0 | MULTI | EXEC | INCREX a EXAT 5 | INCREX a EXAT 5 ENX
 MSETEX 1 a 1 KEEPTTL | MSETEX 2 a 1 a 2 XX KEEPTTL | MSETEX 2147483648 a 1 | MSETEX x a 1 | MSETEX 1 a 1 NX EX 0 | DEL a b
 EVAL return -1 | EVAL return 1 | EVAL return 0 | EVAL return | EVALSHA a | EVALSHA a 0 | SCRIPT | SCRIPT LOAD | SCRIPT EXISTS
 MSET ab 1 abb 1 ba 1 b 1 - 1 ] 1 a* 1 a\ 1 | KEYS [] | KEYS [^] | KEYS [b-a] | KEYS [^a]* | KEYS [\]] | KEYS [a | KEYS a\
