@@ -130,7 +130,7 @@ class Interpreter:
         if isinstance(reply, CommandError):
             return self._lua.table_from({b"err": f"{reply.prefix} {reply}".encode()})
         if isinstance(reply, list | tuple):
-            return self._lua.table_from([False if item is None else item for item in reply])
+            return self._lua.table_from(list(map(self._to_lua, reply)))
         return False
 
 

@@ -350,6 +350,7 @@ NUMBERS_ABOVE_INT64 = "2^63, 1/0, 1234567890123e7, 12345678901234567e3"
 RARE_SCRIPTS = [
     *(f"return {{{number}, redis.call('ECHO', {number})}}" for number in RARE_NUMBERS.split(", ")),
     "return redis.pcall()",
+    "return redis.call('INCREX', KEYS[2], 'BYINT', '8106830649148113001')",
     "return {true, false, type, 1}",
     "return {ok = 'a\\0b'}",
     "return {redis.call('MGET', KEYS[2])[1] == false, redis.call('GET', KEYS[2]) == false}",
