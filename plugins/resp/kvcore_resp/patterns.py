@@ -11,7 +11,8 @@ _MAX_STEPS: Final = 1 << 21
 _LITERAL_START: Final = re.compile(rb"(?:\\.|[^*?\[\\])*", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(.)", re.DOTALL)
 _MEMBER: Final = re.compile(rb"\\(.)|([^\]])(?:-(.))?", re.DOTALL)
-_TOKEN: Final = re.compile(rb"\[(?P<negation>\^?)(?P<members>(?:%b)*+)\]?|\\?." % _MEMBER.pattern, re.DOTALL)
+_TOKEN: Final = re.compile(rb"\[(?P<negation>\^?)(?P<members>(?:\\.|[^\]](?:-.)?)*+)\]?|\\?.", re.DOTALL)
+"""Its members are those of `_MEMBER` without the groups, because Python 3.11 fails on a group that `*+` repeats."""
 
 
 class Pattern:

@@ -340,7 +340,7 @@ WATCH a | INCREX a UBOUND 0 | MULTI | EXEC | WATCH a | INCREX a BYINT 0 | MULTI 
 MSETEX 1 a 1 KEEPTTL | MSETEX 2 a 1 a 2 XX KEEPTTL | MSETEX 2147483648 a 1 | MSETEX x a 1 | MSETEX 1 a 1 NX EX 0 | DEL a b
 EVAL return -1 | EVAL return 1 | EVAL return 0 | EVAL return | EVALSHA a | EVALSHA a 0 | SCRIPT | SCRIPT LOAD | SCRIPT EXISTS
 MSET ab 1 abb 1 ba 1 b 1 - 1 ] 1 a* 1 a\ 1 | KEYS [] | KEYS [^] | KEYS [b-a] | KEYS [^a]* | KEYS [\]] | KEYS [a | KEYS a\
-KEYS a\* | KEYS a*b | KEYS ab*b | KEYS *b*b | KEYS *a*? | KEYS ?? | KEYS a**
+KEYS a\* | KEYS a*b | KEYS ab*b | KEYS *b*b | KEYS *a*? | KEYS ?? | KEYS a** | KEYS [\]\ | KEYS [\ab]
 """
 RARE_NUMBERS = (
     "2^62, -2^62, 2^62 + 1024, -2^63, -2^64, -1/0, 1e-6, 1e-7, 1.5e-6, 1.2345678e-3, 1.2345678e-4, "
