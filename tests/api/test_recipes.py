@@ -160,6 +160,17 @@ def test_money_moves_once_and_is_not_overdrawn(embedded: NodeProcess) -> None:
         assert read_values(client, "balances/") == {"a": 10, "b": 90}
 
 
+def test_an_order_takes_all_its_items_once_or_none(embedded: NodeProcess) -> None:
+    """Six orders, each sent twice, compete for cups that cover three."""
+    place_order = load_recipe("Sell stock")["place_order"]
+    with Client(embedded.url) as client, ThreadPoolExecutor(6) as pool:
+        client.put_many({"stock/shop/tea": 100, "stock/shop/cup": 7})
+        items = {"shop/tea": 1, "shop/cup": 2}
+        missing = pool.map(lambda number: place_order(client, f"shop/{number // 2}", items), range(12))
+        assert sorted(missing) == [[]] * 6 + [["shop/cup"]] * 6
+        assert read_values(client, "stock/shop/") == {"tea": 97, "cup": 1}
+
+
 def test_an_email_has_one_user(embedded: NodeProcess) -> None:
     """Concurrent changes leave no old address in the index."""
     set_email = load_recipe("Keep a unique index")["set_email"]
@@ -182,10 +193,11 @@ def test_the_latest_items_are_kept(embedded: NodeProcess) -> None:
 
 
 def test_a_rate_is_limited_for_one_window(embedded: NodeProcess) -> None:
-    """Refused calls do not extend it."""
+    """Refused calls are not counted, and do not extend it."""
     is_allowed = load_recipe("Limit a rate")["is_allowed"]
     with Client(embedded.url) as client, ThreadPoolExecutor(4) as pool:
         assert sum(pool.map(lambda _: is_allowed(client, "a", 3), range(8))) == 3
+        assert client.get_json("rates/a") == 3
         assert is_allowed(client, "b", 1, 1)
         wait_until(lambda: is_allowed(client, "b", 1, 1), timeout_s=20, what="the next window")
 
