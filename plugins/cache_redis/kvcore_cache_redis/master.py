@@ -4,8 +4,8 @@
 snapshot, and a promoted replica may have missed the last writes. For example, a node replaces version 4 of a key with
 version 5, the master fails before replicating that, and the promoted replica serves version 4 again. To prevent this,
 the name of every slot contains the name of a *generation*. A restart or a promotion begins a new generation, so the
-nodes see an empty cache, and the old slots expire unused. `lua/generation.lua` detects this in the server, from the
-replication id that INFO shows.
+nodes see an empty cache, and the first node clears the old slots. `lua/generation.lua` detects this in the server, from
+the run id and the replication ids that INFO shows.
 
 If the server forbids INFO, a generation gets a random name and a *marker*: a small script that contains this name.
 Since version 7.0, Redis neither saves nor replicates scripts. So a server that no longer knows the marker has been

@@ -13,7 +13,8 @@ if string.find(info, 'role:slave', 1, true) then
 end
 
 -- A server gets a new replication id when it starts and when it is promoted. A promoted server keeps its previous id as
--- `master_replid2`, which is otherwise all zeros.
+-- `master_replid2`, which is otherwise all zeros. A master also gets a new id when its first replica attaches, as
+-- `redis-cli --rdb` does, and when it frees the backlog of its last replica. It has lost nothing then.
 local id = string.match(info, 'master_replid:(%x+)')
 local may_be_promoted = not string.find(info, 'master_replid2:' .. string.rep('0', 40), 1, true)
 
@@ -28,12 +29,18 @@ if store < recorded_store then
   return {'', 0, 0, recorded_store}
 end
 
--- If INFO is allowed, the name comes from the replication id and not from the record. So all nodes stay in the same
--- generation even if FLUSHALL or an eviction removes the record.
+-- If INFO is allowed, a new name comes from the replication id and is not random. So all nodes stay in the same
+-- generation even if FLUSHALL or an eviction removes the record, unless that id has changed since.
 local recorded_generation = redis.call('HGET', KEYS[1], 'id') or ''
 local generation = recorded_generation
+local run_id = ''
 if id then
-  generation = string.sub(id, 1, 16)
+  local server = redis.pcall('INFO', 'server')
+  run_id = not server.err and string.match(server, 'run_id:(%x+)') or ''
+  local has_lost_nothing = not may_be_promoted and run_id ~= '' and run_id == redis.call('HGET', KEYS[1], 'run')
+  if not has_lost_nothing then
+    generation = string.sub(id, 1, 16)
+  end
 elseif recorded_generation == ARGV[3] then -- its marker is gone
   generation = ARGV[4]
 end
@@ -44,8 +51,14 @@ if recorded_generation ~= generation or recorded_store ~= store then
   end
   -- The generation counts as new if there may have been a previous generation, which other nodes may still be using.
   -- The record has no TTL, so the `volatile-*` policies never evict it.
-  local may_have_previous = recorded_generation ~= '' or may_be_promoted
+  -- If the record is gone, only the caller may know of the previous generation.
+  local is_renamed = id and ARGV[1] ~= '' and ARGV[1] ~= generation
+  local may_have_previous = recorded_generation ~= '' or may_be_promoted or is_renamed
   redis.call('HSET', KEYS[1], 'id', generation, 'store', store, 'new', may_have_previous and '1' or '0')
+end
+
+if redis.call('HGET', KEYS[1], 'run') ~= run_id then
+  redis.call('HSET', KEYS[1], 'run', run_id)
 end
 
 local is_new = redis.call('HGET', KEYS[1], 'new') == '1'
