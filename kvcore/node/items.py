@@ -41,6 +41,7 @@ class WriteItem(Item[WriteResult]):
 
     Attributes:
         write: What the client has asked for.
+        is_heavy: The request of this write is heavy as a whole: see `HEAVY_BYTES`.
         mutation: The write with the version of its current attempt.
         requester: The client that waits for this attempt.
         superseded_by: The version that has stopped the previous attempt, if there was one.
@@ -48,6 +49,7 @@ class WriteItem(Item[WriteResult]):
     """
 
     write: Write
+    is_heavy: bool = False
     mutation: Mutation = _NOT_YET
     requester: Requester = _NOT_YET
     superseded_by: Version | None = None

@@ -34,6 +34,11 @@ So the transfer of a page should take at most half of its `Transaction.deadline_
 """
 
 
+def is_heavy_request(writes: int, size_bytes: int) -> bool:
+    """Return True if one request with this many writes and bytes is heavy. Never add up separate requests."""
+    return size_bytes > HEAVY_BYTES or writes > HEAVY_WRITES
+
+
 class TierTuning(msgspec.Struct, frozen=True, kw_only=True):
     """The circuit breaker of a tier, and the limits of each of its operations.
 

@@ -16,7 +16,7 @@ from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import get_requester
 from kvcore.node.transactions.operations import RefusedWrite, TransactionResult
 from kvcore.node.transactions.saved_results import key_digest, request_fingerprint
-from kvcore.node.tuning import HEAVY_BYTES, HEAVY_WRITES
+from kvcore.node.tuning import is_heavy_request
 
 UNCOUNTED_BYTES: Final = 1024
 """Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
@@ -148,7 +148,7 @@ class PendingTransaction:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
 
-        self.is_heavy = self.size_bytes > HEAVY_BYTES or len(self.write_keys) > HEAVY_WRITES
+        self.is_heavy = is_heavy_request(len(self.write_keys), self.size_bytes)
         self.is_read_only = not (self.write_keys or self.digest)
 
     def withdraw(self) -> bool:

@@ -18,7 +18,7 @@ from kvcore.node.requester import NOBODY
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.tuning import HEAVY_BYTES, HEAVY_WRITES
+from kvcore.node.tuning import is_heavy_request
 from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
 StoreReply = ApplyResult | KvcoreError
@@ -29,6 +29,7 @@ class _StampedWrite(NamedTuple):
 
     mutation: Mutation
     requester: Requester
+    is_heavy: bool
 
 
 ItemT = TypeVar("ItemT", WriteItem, _StampedWrite)
@@ -82,21 +83,26 @@ class DirectWriter:
         if self._store_probe.is_down:
             return self._batcher.send(items, deadline_at)  # only this batcher has a circuit breaker
 
-        total_bytes = 0
+        batcher = self._batcher
         for item in items:
-            value_bytes = len(item.mutation.entry.value or b"")
-            if value_bytes > LARGE_VALUE_BYTES:
+            if len(item.mutation.entry.value or b"") > LARGE_VALUE_BYTES:
                 return self._large_value_batcher.send(items, deadline_at)
-            total_bytes += value_bytes + len(item.mutation.key)
-
-        is_heavy = total_bytes > HEAVY_BYTES or len(items) > HEAVY_WRITES
-        return (self._heavy_batcher if is_heavy else self._batcher).send(items, deadline_at)
+            if item.is_heavy:
+                batcher = self._heavy_batcher
+        return batcher.send(items, deadline_at)
 
     async def store_mutations(
         self, mutations: Sequence[Mutation], deadline_at: float, requester: Requester = NOBODY
     ) -> list[StoreReply]:
-        """Like `store`, for mutations that belong to no `WriteItem`, or must be stored even if their client leaves."""
-        writes = [_StampedWrite(mutation, requester) for mutation in mutations]
+        """Like `store`, for the mutations of one request that belong to no `WriteItem`."""
+        size_bytes = sum(len(mutation.key) + len(mutation.entry.value or b"") for mutation in mutations)
+        is_heavy = is_heavy_request(len(mutations), size_bytes)
+        writes = [_StampedWrite(mutation, requester, is_heavy) for mutation in mutations]
+        return [reply for _, reply in await self.store(writes, deadline_at)]
+
+    async def store_accepted(self, items: Sequence[WriteItem], deadline_at: float) -> list[StoreReply]:
+        """Like `store`, for writes that the queue has confirmed. They are stored even if their client leaves."""
+        writes = [_StampedWrite(item.mutation, NOBODY, item.is_heavy) for item in items]
         return [reply for _, reply in await self.store(writes, deadline_at)]
 
 
