@@ -6,18 +6,14 @@ import asyncio
 import traceback
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from ipaddress import ip_address
 from typing import Any, Self
 
 from litestar.types import ASGIApp
 
 from kvcore.config import ResolvedSettings, resolve, resolve_mapping
-from kvcore.errors import ForbiddenError
 from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
-from kvcore.http.problems import problem_response
 from kvcore.http.server.gateway import NodeGateway
-from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.runtime import open_node, run_plugins
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.reloading import claim_files
@@ -97,12 +93,6 @@ class Application:
             await send({"type": "websocket.close"})
         elif self._app is None:
             raise RuntimeError("kvcore is not running: add its `lifespan` to that of the application that mounts it")
-        elif is_open_by_default(self._resolved) and _is_remote(scope):
-            # `kvctl serve` refuses to listen on a public address without tokens. Here the server chooses the address.
-            error = ForbiddenError(
-                'without tokens, this node serves only its own machine: add a token, or set auth.mode = "none"'
-            )
-            await problem_response(error)(scope, receive, send)
         else:
             # A task also keeps the request's context variables from the outer application.
             request = asyncio.create_task(serve_mounted(self._app, scope, receive, send))
@@ -125,15 +115,3 @@ class Application:
             raise
 
         await send({"type": "lifespan.shutdown.complete"})
-
-
-def _is_remote(scope: Any) -> bool:
-    """Return True if a request comes from another machine."""
-    host, _ = scope.get("client") or ("", 0)
-    try:
-        address = ip_address(host)
-    except ValueError:  # a Unix socket or a test client
-        return False
-
-    ipv4_address = getattr(address, "ipv4_mapped", None)  # a dual-stack socket shows 127.0.0.1 as ::ffff:127.0.0.1
-    return not (ipv4_address or address).is_loopback

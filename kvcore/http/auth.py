@@ -12,8 +12,9 @@ from litestar.utils.path import normalize_path
 
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.config.settings import AuthSettings
-from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
+from kvcore.errors import ForbiddenError, KvcoreError, UnauthenticatedError, UnavailableError
 from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
+from kvcore.http.forwarding import is_remote
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
 from kvcore.http.scope import TOKEN_NAME
@@ -48,13 +49,23 @@ _MIN_WAIT_S: Final = 0.01
 
 
 class RequestAuthorizer:
-    """Checks the token of every request. On a node without tokens, it refuses the requests of foreign web pages."""
+    """Checks the token of every request. On a node without tokens, it refuses the requests of foreign web pages.
+
+    With `is_private`, it also refuses requests from other machines.
+    """
 
     def __init__(
-        self, routes: RouteTable, auth: AuthSettings, checker: Authenticator | PageGuard, gate: Gate | None = None
+        self,
+        routes: RouteTable,
+        auth: AuthSettings,
+        checker: Authenticator | PageGuard,
+        gate: Gate | None = None,
+        *,
+        is_private: bool = False,
     ) -> None:
         self._gate = gate or Gate()
         self._checker = checker
+        self._is_private = is_private
         self._routes = routes
         self._auth = auth
 
@@ -64,7 +75,8 @@ class RequestAuthorizer:
         Raises:
             InvalidRequestError: `Host` is missing or repeated, or is not a name of this node.
             UnauthenticatedError: the request needs a valid token.
-            ForbiddenError: the token does not allow anything at this path, or a foreign page has sent the request.
+            ForbiddenError: the token does not allow anything at this path, or the node has no tokens, and a foreign
+                page or another machine has sent the request.
             UnavailableError: the token cannot be checked now.
         """
         headers = dict(scope["headers"])
@@ -74,6 +86,11 @@ class RequestAuthorizer:
 
         # A node without tokens has a `PageGuard`, and every request that passes the guard may do everything.
         if isinstance(self._checker, PageGuard):
+            if self._is_private and is_remote(scope):
+                raise ForbiddenError(
+                    "this node has no tokens, so it serves only its own machine, also behind a proxy: add tokens, or set"
+                    ' auth.mode = "none" to let everybody who can connect read and write'
+                )
             self._checker.check(scope["method"], scope["path"], headers)
             # The gate stops all use of the tiers. This also hides the routes that need none, such as `/admin/config`.
             if self._gate.is_refused and self._find_rule(scope["method"], scope["path"]) != "open":
@@ -170,7 +187,8 @@ def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool
     guard = PageGuard(
         routes, hosts=settings.http.hosts, origins=settings.http.cors_origins, programs_use_any_host=not knows_names
     )
-    return RequestAuthorizer(routes, settings.auth, guard, gate)
+    is_private = isinstance(instance, Node) and is_open_by_default(instance.resolved)  # a worker serves no keys
+    return RequestAuthorizer(routes, settings.auth, guard, gate, is_private=is_private)
 
 
 def get_grant(scope: Any) -> Grant:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import ip_network
 from typing import Final
 
 from litestar.types import HTTPScope
@@ -12,6 +12,7 @@ from litestar.types import HTTPScope
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
+from kvcore.http.forwarding import parse_address
 from kvcore.http.turns import Turns
 from kvcore.node.auth.rate_limit import optional_rate_limit
 from kvcore.node.auth.usage import TokenUsage
@@ -127,7 +128,7 @@ class ClientAddressResolver:
         found = None
         last_hops = _join_headers(scope, b"x-forwarded-for").rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
         for hop in reversed(last_hops):
-            address = _parse_address(hop.decode("latin-1").strip())
+            address = parse_address(hop.decode("latin-1").strip())
             if address is None:
                 break
             found = str(address)
@@ -142,7 +143,7 @@ class ClientAddressResolver:
 
     def _classify(self, text: str) -> tuple[str, bool]:
         """Return the caller that an address belongs to, and True if the address is a trusted proxy."""
-        address = _parse_address(text)
+        address = parse_address(text)
         if address is None:
             return text, False
 
@@ -154,18 +155,3 @@ class ClientAddressResolver:
 
 def _join_headers(scope: HTTPScope, name: bytes) -> bytes:
     return b",".join(value for candidate, value in scope["headers"] if candidate == name)
-
-
-def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Return the address in a string, without the port that some proxies add and without an IPv6 zone."""
-    if text.startswith("["):  # [2001:db8::1]:80
-        text = text[1:].partition("]")[0]
-    elif text.count(":") == 1:  # 192.0.2.1:80
-        text = text.partition(":")[0]
-
-    try:
-        address = ip_address(text.partition("%")[0])
-    except ValueError:
-        return None
-    # `::ffff:192.0.2.1` is the same client as `192.0.2.1`.
-    return getattr(address, "ipv4_mapped", None) or address

@@ -73,7 +73,10 @@ async def test_a_request_is_counted_and_logged(
 ) -> None:
     """The line has its operation, status, ids and client, and the hash of its key, if it has one."""
     headers = {"traceparent": TRACEPARENT, "x-request-id": "mine", "x-forwarded-for": "203.0.113.7"}
-    async with serve_node(log__requests="true", http__trusted_proxies='["127.0.0.1"]') as (node, client):
+    async with serve_node(log__requests="true", http__trusted_proxies='["127.0.0.1"]', auth__mode="none") as (
+        node,
+        client,
+    ):
         await client.request(method, path, headers=headers)
         labels = {"operation": operation, "status": str(status)}
         assert node.metrics.registry.get_sample_value("kvcore_http_request_duration_seconds_count", labels) == 1

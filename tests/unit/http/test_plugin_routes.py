@@ -282,7 +282,7 @@ async def test_a_route_sees_the_client_that_a_trusted_proxy_reports(proxies: str
         return [request.url.scheme, request.client.host]
 
     headers = {"x-forwarded-for": "198.51.100.1, 192.0.2.7", "x-forwarded-proto": "ftp, https"}
-    async with serve(where, flags={"http.trusted_proxies": proxies}) as client:
+    async with serve(where, flags={"http.trusted_proxies": proxies, "auth.mode": "none"}) as client:
         assert (await client.get("/where", headers=headers)).json() == expected
 
 

@@ -18,6 +18,7 @@ from kvcore.backends.tracer import new_traceparent, parse_traceparent, should_sa
 from kvcore.errors import KvcoreError
 from kvcore.http.bodies import INLINE_PARSE_BYTES
 from kvcore.http.browsers import get_page_headers, is_from_browser
+from kvcore.http.forwarding import FORWARDING_HEADERS, is_forwarded_from_afar
 from kvcore.http.headers import (
     READ_OPTION_HEADERS,
     WRITE_OPTION_HEADERS,
@@ -29,6 +30,7 @@ from kvcore.http.headers import (
 from kvcore.http.monitor import RequestMonitor
 from kvcore.http.requests import parse_query
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
+from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.instance import Node
 from kvcore.wire.kv import DeleteQuery, RawPutQuery, ReadQuery, WriteQuery
 
@@ -79,7 +81,8 @@ class ResponseWriter(Protocol):
 class GroupKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     """What the requests of a group have in common.
 
-    A group is authorized by its first request. So this must contain every header that the authorizer reads.
+    A group is authorized by its first request. So this must contain every header that the authorizer reads, unless
+    `RequestMatcher.match` leaves the requests that such a header refuses to the handlers.
 
     Attributes:
         method: The HTTP method.
@@ -164,6 +167,7 @@ class RequestMatcher:
     def __init__(self, node: Node, monitor: RequestMonitor) -> None:
         self._monitor = monitor
         self._tracer = node.tracer
+        self._is_private = is_open_by_default(node.resolved)
         self._validator = node.service.validator
         self._max_batch_bytes = node.settings.limits.batch_bytes
         # The log line of a write names its trace. A `Write` carries its own trace, but a patch or a transaction takes
@@ -183,7 +187,11 @@ class RequestMatcher:
         match = None if split_target is None else split_target(target)
         headers = dict(header_list)
         has_repeated_header = len(headers) != len(header_list)
-        if match is None or has_repeated_header:
+        # The authorizer must refuse a visitor, but sees only the first request of a group.
+        is_visitor = (
+            self._is_private and not FORWARDING_HEADERS.isdisjoint(headers) and is_forwarded_from_afar(header_list)
+        )
+        if match is None or has_repeated_header or is_visitor:
             return None
         if b"content-length" in headers and not self._is_small_body(method, headers[b"content-length"]):
             return None
