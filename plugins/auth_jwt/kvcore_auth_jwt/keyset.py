@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
@@ -11,6 +12,9 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from kvcore.plugin import SettingsError
 
+logger = logging.getLogger(__name__)
+
+_MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError, jwt.PyJWTError)
 _ALGORITHMS_BY_CURVE: Final[Mapping[tuple[str, str], tuple[str, ...]]] = {
     ("EC", "P-256"): ("ES256",),
     ("EC", "P-384"): ("ES384",),
@@ -44,24 +48,55 @@ class KeySet:
 def build_key_parser(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]:
     """Return the function that reads a JWK Set. `file` is its name, for messages.
 
-    The function skips keys for other algorithms (RFC 7517), so the result can be empty. It raises `SettingsError` for
-    an invalid JWK Set or duplicate key ids.
+    The function raises `SettingsError` only if the content is no JWK Set at all. It skips and logs a key that it cannot
+    use (RFC 7517, section 5), so the result can be empty. Refusing the whole set would keep its removed keys valid.
     """
 
     def parse(content: bytes) -> KeySet:
-        try:
-            jwks = json.loads(content)["keys"]
-            candidates = [(_get_key_id(jwk), _keys_by_algorithm(jwk, algorithms)) for jwk in jwks]
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError, jwt.PyJWTError) as error:
-            # The error message could quote a private key from the file.
-            raise SettingsError(f"the key file {file} is not a valid JWK Set: {type(error).__name__}") from None
+        keys: dict[str | None, dict[str, jwt.PyJWK]] = {}
+        ambiguous: set[tuple[str | None, str]] = set()
+        for number, jwk in enumerate(_read_members(content, file), 1):
+            kid, by_algorithm = _read_key(jwk, algorithms, f"key {number} of {file}")
+            # Keys of different types may share an id (RFC 7517, section 4.5), and a key may be listed twice.
+            for algorithm, key in by_algorithm.items():
+                if keys.setdefault(kid, {}).setdefault(algorithm, key).key != key.key:
+                    ambiguous.add((kid, algorithm))
 
-        keys = [(kid, usable) for kid, usable in candidates if usable]
-        if len({kid for kid, _ in keys}) < len(keys):
-            raise SettingsError(f"the key file {file} has two keys with the same id")
-        return KeySet(dict(keys))
+        for kid, algorithm in ambiguous:
+            del keys[kid][algorithm]
+            logger.warning("skipping the %s keys with the id %.100r in %s: they differ", algorithm, kid, file)
+        return KeySet({kid: by_algorithm for kid, by_algorithm in keys.items() if by_algorithm})
 
     return parse
+
+
+def _read_members(content: bytes, file: str) -> list[Any]:
+    try:
+        members = json.loads(content)["keys"]
+    except _MALFORMED as error:
+        # The error message could quote a private key from the file.
+        raise SettingsError(f"the key file {file} is not a valid JWK Set: {type(error).__name__}") from None
+
+    if not isinstance(members, list):
+        raise SettingsError(f"the key file {file} is not a valid JWK Set: its member keys is not a list")
+    return members
+
+
+def _read_key(jwk: Any, algorithms: Collection[str], place: str) -> tuple[str | None, dict[str, jwt.PyJWK]]:
+    """Return the id of a key, and the key for each of its algorithms. If there is none, log the reason."""
+    try:
+        kid = _get_key_id(jwk)
+        by_algorithm = _keys_by_algorithm(jwk, algorithms)
+    except _MALFORMED as error:
+        kid = jwk.get("kid") if isinstance(jwk, dict) else None
+        logger.warning("skipping %s (id %.100r): it is malformed (%s)", place, kid, type(error).__name__)
+        return None, {}
+
+    if not by_algorithm:
+        level = logging.INFO if jwk.get("use") == "enc" else logging.WARNING  # providers publish such keys routinely
+        reason = "it is not a public key for signatures with auth.jwt.algorithms, or is too weak"
+        logger.log(level, "skipping %s (id %.100r): %s", place, kid, reason)
+    return kid, by_algorithm
 
 
 def _get_key_id(jwk: dict[str, Any]) -> str | None:

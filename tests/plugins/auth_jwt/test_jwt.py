@@ -422,7 +422,36 @@ async def test_keys_are_rotated_without_a_restart(provider: Provider, make_key: 
     assert await authenticator.authenticate(accepted) == ALICE
 
 
-@pytest.mark.parametrize("content", ['{"keys": [{"kty": "EC", "crv": "P-256", "x": "AA", "y": "AA"}]}', None])
+@pytest.mark.parametrize(
+    "odd",
+    [
+        [{"kty": "RSA", "kid": "odd", "x5c": ["MIIB"]}],
+        [{"kty": "RSA", "kid": "odd", "n": "", "e": "AA"}],
+        [{"kty": "EC", "kid": "odd", "crv": "P-256", "x": "A" * 43, "y": "A" * 43}],
+        [{"kty": "OKP", "kid": "odd", "crv": "Ed25519", "x": 1}],
+        [{"kty": "future", "kid": "odd"}],
+        [{"kty": ["EC"], "kid": "two"}],
+        [{"kid": 1}],
+        [None],
+        [Key("twin").jwk, Key("twin").jwk],
+    ],
+)
+async def test_an_unusable_key_is_skipped(
+    provider: Provider, make_key: MakeKey, caplog: pytest.LogCaptureFixture, odd: list[Any]
+) -> None:
+    """The rest of the set takes effect, so a removed key is refused. A key that is listed twice is usable."""
+    old, new = make_key("one"), make_key("two")
+    provider.publish(old.jwk)
+    authenticator = provider.open()
+
+    provider.publish(*odd, new.jwk, new.jwk)
+    provider.now += 1
+    assert await authenticator.authenticate(old.sign()) is None
+    assert await authenticator.authenticate(new.sign()) == ALICE
+    assert caplog.text.count("skipping") == 1
+
+
+@pytest.mark.parametrize("content", ['{"keys": [{"kty": "EC", ', '{"keys": "none"}', None])
 async def test_a_broken_file_leaves_the_keys_in_force(
     provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, content: str | None
 ) -> None:
@@ -477,7 +506,7 @@ def test_refuses_unsuitable_keys(provider: Provider, key: Key, change: dict[str,
 
 
 def test_refuses_weak_and_ambiguous_keys(provider: Provider, make_key: MakeKey) -> None:
-    """An RSA key of 1,024 bits is not used, and two keys with one id are an error."""
+    """Neither an RSA key of 1,024 bits nor two keys with one id are used."""
     for keys in (
         [make_key("weak", "RS256", bits=1024).jwk],
         [make_key("one").jwk, make_key("two").jwk | {"kid": "one"}],
