@@ -44,7 +44,7 @@ class Connector:
         if not to_sentinels:
             url_database = url.database if url else None
             self._options["db"] = settings.database or url_database or 0
-        if settings.tls or (url and url.tls):
+        if settings.uses_tls:
             tls = ReloadedFiles(filter(None, _tls_files(settings)), partial(_tls_context, settings))
             self._options |= {"connection_class": _TlsConnection, "tls": tls}
 

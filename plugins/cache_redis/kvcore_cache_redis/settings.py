@@ -54,7 +54,7 @@ class Address(NamedTuple):
 
 
 class RedisUrl(NamedTuple):
-    """The parts of a Redis URL. A part that the URL does not have is None."""
+    """The parts of a Redis URL. A part that the URL does not have is None. `tls` also follows the settings."""
 
     tls: bool
     address: Address
@@ -90,8 +90,11 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     sentinel_username: Annotated[str | None, Meta(description="The user for the Sentinels, if not `default`.")] = None
     sentinel_password: Annotated[Secret | None, Meta(description="The password for the Sentinels.")] = None
     tls: Annotated[
-        bool, Meta(description="Use TLS for servers and Sentinels. A `rediss://` URL turns it on as well.")
-    ] = False
+        bool | None,
+        Meta(
+            description="Use TLS for servers and Sentinels. A `rediss://` URL turns it on as well. Default: on if a file for TLS is set."
+        ),
+    ] = None
     tls_ca_file: Annotated[
         str | None, Meta(description="File with the trusted certificates. By default, the system's are trusted.")
     ] = None
@@ -159,9 +162,21 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             ) from None
 
     @property
+    def uses_tls(self) -> bool:
+        """Whether the URL or `tls` turns TLS on, or else a file for TLS does."""
+        url = self.parsed_url
+        if url is not None:
+            return url.tls
+        return _has_tls_files(self) if self.tls is None else self.tls
+
+    @property
     def sentinel_addresses(self) -> Sequence[Address]:
         """The addresses in `sentinels`."""
         return [_parse_sentinel(text) for text in self.sentinels]
+
+
+def _has_tls_files(settings: RedisSettings) -> bool:
+    return bool(settings.tls_ca_file or settings.tls_cert_file)
 
 
 def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
@@ -196,8 +211,10 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
     if not options.get("db", "0").isdecimal():
         raise ValueError
 
+    is_tls_on = parts.scheme in ("rediss", "valkeys") or options.get("ssl") in _TRUE or bool(settings.tls)
+    is_tls_off = settings.tls is False or options.get("ssl") in _FALSE or address.is_unix_socket
     url = RedisUrl(
-        tls=parts.scheme in ("rediss", "valkeys") or options.get("ssl") in _TRUE,
+        tls=is_tls_on or (_has_tls_files(settings) and not is_tls_off),
         address=address,
         database=int(options["db"]) if "db" in options else None,
         username=options.get("username"),
@@ -208,21 +225,21 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
         verify=options.get("ssl_cert_reqs") not in _UNVERIFIED,
         check_hostname=options.get("ssl_check_hostname") not in _FALSE,
     )
-    _check_tls_options(url, options, uses_tls=url.tls or settings.tls)
+    _check_tls_options(url, options)
     return url
 
 
-def _check_tls_options(url: RedisUrl, options: dict[str, str], *, uses_tls: bool) -> None:
+def _check_tls_options(url: RedisUrl, options: dict[str, str]) -> None:
     """Refuse options for TLS that would have no effect."""
-    if uses_tls and url.address.is_unix_socket:
+    if url.tls and url.address.is_unix_socket:
         raise SettingsError("cache.redis.url is a Unix socket, which has no TLS: remove ssl and cache.redis.tls")
-    if uses_tls and options.get("ssl") in _FALSE:
+    if url.tls and options.get("ssl") in _FALSE:
         raise SettingsError(
             "cache.redis.url turns ssl off, but its scheme or cache.redis.tls turns it on: keep only one"
         )
 
     names = ", ".join(name for name in options if name.startswith("ssl_"))
-    if names and not uses_tls:
+    if names and not url.tls:
         raise SettingsError(f"cache.redis.url has {names}, but does not use TLS: begin it with rediss://")
 
     asks_to_verify = url.ca_file or options.get("ssl_check_hostname") in _TRUE

@@ -62,7 +62,10 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         Literal["plain", "external"],
         Meta(description="How to log in: `plain` with the user name and password, `external` with `tls_cert_file`."),
     ] = "plain"
-    tls: Annotated[bool, Meta(description="Connect with TLS and verify the server's certificate.")] = False
+    tls: Annotated[
+        bool | None,
+        Meta(description="Connect with TLS and verify the server's certificate. Default: on if a file for TLS is set."),
+    ] = None
     tls_ca_file: Annotated[str, Meta(description="PEM file with trusted authorities. Empty: those of the system.")] = ""
     tls_cert_file: Annotated[
         str, Meta(description="PEM file with a client certificate, if the servers require one.")
@@ -110,7 +113,13 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             )
 
     def expanded(self) -> RabbitSettings:
-        """Return a copy of these settings in which `url` is split into `hosts`, `username` and so on."""
+        """Return a copy of these settings in which `url` is split into `hosts`, `username` and so on.
+
+        In the copy, `tls` is True if anything turns TLS on.
+        """
+        has_tls_files = bool(self.tls_ca_file or self.tls_cert_file or self.tls_key_file)
+        if self.tls is None and has_tls_files:
+            return msgspec.structs.replace(self, tls=True).expanded()
         if self.url is None:
             return self
         from yarl import URL  # noqa: PLC0415 - every process loads this module, but few need the driver's parser
@@ -129,7 +138,7 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
                 " Percent-encode special characters"
             )
 
-        uses_tls = self.tls or url.scheme == "amqps"
+        uses_tls = bool(self.tls) or url.scheme == "amqps"
         options = _parse_query(url.raw_query_string, uses_tls=uses_tls)
         auth_mechanism = options.get("auth_mechanism", self.auth_mechanism)
         if auth_mechanism == "external" and (url.user or url.password):

@@ -39,7 +39,10 @@ class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     password: Annotated[Secret | None, Meta(description="Password of the user, if the server asks for one.")] = None
     tls: Annotated[
         Literal["disable", "prefer", "require", "verify-ca", "verify-full"] | None,
-        Meta(description="The `sslmode` of libpq. Only `verify-full` checks the host name. Default: `prefer`."),
+        Meta(
+            description="The `sslmode` of libpq. Only `verify-full` checks the host name. Default: `verify-full` with a CA"
+            " file, `require` with only a client certificate, and otherwise `prefer`."
+        ),
     ] = None
     tls_ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
     tls_cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None

@@ -93,7 +93,7 @@ class Target(msgspec.Struct, frozen=True):
             "dbname": settings.database,
             "user": settings.username,
             "password": settings.password.reveal() if settings.password else None,
-            "sslmode": settings.tls or os.environ.get("PGSSLMODE") or "prefer",
+            "sslmode": settings.tls or os.environ.get("PGSSLMODE"),
             "sslrootcert": settings.tls_ca_file or os.environ.get("PGSSLROOTCERT"),
             "sslcert": settings.tls_cert_file,
             "sslkey": settings.tls_key_file,
@@ -115,6 +115,7 @@ class Target(msgspec.Struct, frozen=True):
         parameters["application_name"] = url_parameters.get("fallback_application_name", "kvcore")
         # The URL overrides the settings, and `_REQUIRED` overrides both.
         parameters |= url_parameters | _REQUIRED
+        parameters["sslmode"] = parameters["sslmode"] or _choose_tls_mode(parameters)
         _check_tls(settings, url_parameters, parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
         expects_tls = parameters["sslmode"] != "disable" and any(map(parameters.get, _TLS_FILES))
@@ -163,6 +164,15 @@ class Target(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"Target({self.hosts})"  # without the password
+
+
+def _choose_tls_mode(parameters: dict[str, Any]) -> str:
+    """Return the `sslmode` that the files for TLS ask for. With `prefer`, libpq would drop TLS whenever it fails."""
+    if any(map(parameters.get, ("sslrootcert", "sslcrl", "sslcrldir"))):
+        return "verify-full"
+
+    has_certificate = parameters["sslcert"] or parameters["sslkey"] or os.environ.get("PGSSLCERT")
+    return "require" if has_certificate else "prefer"
 
 
 def _has_default_hosts(settings: PgwireSettings) -> bool:

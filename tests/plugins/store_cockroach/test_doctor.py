@@ -193,10 +193,10 @@ def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
 @pytest.mark.parametrize(
     ("query", "settings", "warns"),
     [
-        ("", {"tls_cert_file": "client.crt", "tls_key_file": "public.key"}, True),
-        ("", {"tls_cert_file": "client.crt"}, True),
-        ("sslcert=client.crt&sslkey=public.key", {}, True),
-        ("sslrootcert=other.crt", {}, True),
+        ("", {"tls": "prefer", "tls_cert_file": "client.crt", "tls_key_file": "public.key"}, True),
+        ("", {"tls": "prefer", "tls_cert_file": "client.crt"}, True),
+        ("sslmode=prefer&sslcert=client.crt&sslkey=public.key", {}, True),
+        ("sslmode=prefer&sslrootcert=other.crt", {}, True),
         ("", {"tls_cert_file": "client.crt", "tls_key_file": "client.key"}, False),
         ("", {"tls": "disable", "tls_ca_file": "ca.crt"}, False),
         ("sslmode=allow", {}, False),
@@ -231,6 +231,20 @@ async def test_plain_text_despite_a_tls_file_is_reported_once(
 
     assert caplog.text.count("plain text") == warns
     assert [finding.level for finding in findings if "plain text" in finding.summary] == ["warning"] * warns
+
+
+@postgresql_only
+@local_only
+@pytest.mark.servers
+@pytest.mark.parametrize("files", [{"tls_ca_file": "other.crt"}, {"tls_cert_file": "client.crt"}], ids=str)
+async def test_a_tls_file_without_a_mode_never_gives_plain_text(
+    tls_settings: CockroachSettings, certificates: Path, files: dict[str, str]
+) -> None:
+    """The server is not of this authority, or the client certificate has no key."""
+    settings = msgspec.structs.replace(tls_settings, tls=None, tls_ca_file=None)
+    settings = msgspec.structs.replace(settings, **{name: str(certificates / file) for name, file in files.items()})
+    with pytest.raises(UnavailableError, match="certificate"):
+        await connect(settings, settings.hosts[0])
 
 
 async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings, tmp_path: Path) -> None:
