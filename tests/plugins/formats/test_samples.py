@@ -23,7 +23,7 @@ from deploy.servers import Database
 from kvcore.backends.migrations import read_oldest_version
 from kvcore.cli.transfer.entries import parse_item
 from kvcore.client import Client, EntryToRestore, RestoreOutcome
-from kvcore.errors import UnreadableValueError
+from kvcore.errors import SettingsError, UnreadableValueError
 from kvcore.model import version_at
 from kvcore.testing.pytest_plugin._server import run_server
 from tests.plugins.formats.samples import (
@@ -41,6 +41,7 @@ from tests.plugins.formats.samples import (
     run_kvctl,
 )
 from tests.plugins.store_sqlite.damage import zero_page
+from tests.support.encrypted_nodes import new_key
 
 RELEASES = sorted(folder.name for folder in SAMPLES.glob("[0-9]*"))
 
@@ -68,6 +69,9 @@ def open_node() -> Iterator[OpenNode]:
             "store": store | {"retention_s": CENTURY_S},
             "clock": {"max_ahead_s": CENTURY_S},
             "history": HISTORY_SETTINGS,
+            # The samples were written with tokens, and those of SQLite with a queue.
+            "auth": {"mode": "none"},
+            "queue": {"backend": "none"},
         }
         return server.open_node(settings | tables, {})
 
@@ -227,15 +231,36 @@ def test_restores_the_postgresql_dump(release: Path, open_node: OpenNode, databa
     run_kvctl("store", "accept", "--store", store_url, "--yes")
 
     store = {"backend": "postgres", "postgres": {"url": store_url}}
+    _check_refusals(release, open_node, store)
     with open_node(store, plugins=_encryption(release)) as url, Client(url) as client:
         _check_database(client, _read_json(release / "postgresql.json"))
 
 
+def _check_refusals(release: Path, open_node: OpenNode, store: dict[str, Any]) -> None:
+    """A node does not serve the sample without its encryption key, with another key, or without tokens."""
+    mistakes: dict[str, dict[str, Any]] = {
+        "no encryption keys": {},
+        "encrypted with the key": {"plugins": {"store_encryption": {"keys": new_key()}}},
+    }
+    if release.name != "0.1.0":  # this release stored no tokens
+        mistakes["protected by tokens"] = {"plugins": _encryption(release), "auth": {}}
+
+    for message, tables in mistakes.items():
+        with pytest.raises(SettingsError, match=message), open_node(store, **tables):
+            pass
+
+
+def test_refuses_the_sqlite_database_without_its_protection(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
+    """Early releases have not recorded what their store depends on, so a node must see it in the data."""
+    _check_refusals(release, open_node, _sqlite_store(_unpack(release / "sqlite.db.gz", tmp_path)))
+
+
 def test_only_encrypted_values_need_the_key(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
-    """A node without encryption reads the plain values, and never returns ciphertext as a value."""
+    """A node that has given up encryption reads the plain values, and never returns ciphertext as a value."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
 
-    with open_node(_sqlite_store(path)) as url, Client(url) as client:
+    plugins = {"store_encryption": {"keys": "plaintext"}}
+    with open_node(_sqlite_store(path), plugins=plugins) as url, Client(url) as client:
         assert describe_value(client.get("plain/json"))["media_type"] == "application/json"
         with pytest.raises(UnreadableValueError):
             client.get("encrypted/json")
