@@ -48,9 +48,10 @@ class EncryptedStore(StoreWrapper):
     def __init__(self, inner: Store, settings: EncryptionSettings) -> None:
         super().__init__(inner)
         self._secret = settings.keys
-        self._secret.check_changes(parse_keys)
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
+        self._accepted_ids = set(self._keys)
+        self._secret.check_changes(self._check_new_keys)
         self._log_keys()
 
     @property
@@ -99,6 +100,13 @@ class EncryptedStore(StoreWrapper):
                 f"it is not encrypted: if it is from before encryption was on, add `{PLAINTEXT}` to the end of"
                 f" {SETTING}, and run `kvctl encryption rewrite`"
             )
+
+    def _check_new_keys(self, text: str) -> None:
+        """Refuse a changed file that has none of the keys in use. It was probably overwritten by mistake."""
+        key_ids = set(parse_keys(text))
+        if PLAINTEXT not in key_ids and key_ids.isdisjoint(self._accepted_ids):
+            raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
+        self._accepted_ids = key_ids
 
     def _load_keys(self) -> dict[str, bytes]:
         """Return the encryption keys by id. Parse them again if their file has changed."""

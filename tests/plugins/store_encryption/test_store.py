@@ -126,12 +126,12 @@ def test_invalid_keys_are_refused_without_being_quoted(keys: str) -> None:
 
 
 def test_a_file_of_keys_can_be_replaced(tmp_path: Path) -> None:
-    """A file that is not valid leaves the keys as they are."""
+    """A file that is not valid, or was overwritten with another key, leaves the keys as they are."""
     (file := tmp_path / "keys").write_text(f"{OLD}\n")
     resolved = resolve_mapping(load_plugins(), {"plugins": {"store_encryption": {"keys_file": str(file)}}})
     store = load_plugins().wrap_store(MemoryStore(), resolved)
     assert isinstance(store, EncryptedStore)
-    for text in (f"{NEW}\n{OLD}\n", "broken"):
+    for text in (f"{NEW}\n{OLD}\n", "broken", new_key()):
         file.write_text(text)
         reload_all()
         assert store.describe() == encrypted(MemoryStore(), NEW, OLD).describe()
