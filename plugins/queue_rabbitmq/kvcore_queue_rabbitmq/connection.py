@@ -165,7 +165,7 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
             password=settings.password.reveal() if settings.password else "guest",
             auth=settings.auth_mechanism,
             virtualhost=settings.virtual_host,
-            ssl=settings.tls,
+            ssl=bool(settings.tls),
             ssl_context=tls,
             connection_class=RabbitConnection,
             heartbeat=_AMQP_HEARTBEAT_S,

@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.5.3"
-PREVIOUS_COMMIT: Final = "091202cd42bcf6b3624dc2281e2ef2a8d12b16c1"
+PREVIOUS_VERSION: Final = "0.5.4"
+PREVIOUS_COMMIT: Final = "1b2b3affc8c3fbf78b5a10c07b179a4d9cdd1a1f"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
