@@ -26,7 +26,7 @@ from kvcore.backends.factory import require
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import Store
 from kvcore.backends.transactions import Commit, Snapshot, Transaction
-from kvcore.backends.wrapper import find_unreadable, remove_wrappers
+from kvcore.backends.wrapper import find_unreadable, is_damaged, remove_wrappers
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import AUTH_NONE, NO_QUEUE
 from kvcore.errors import DamagedStoreError, KvcoreError, UnavailableError
@@ -52,6 +52,8 @@ _WITHOUT_QUEUE: Final = (
     f" queue with --queue or KVCORE_QUEUE. If it is empty and you want to remove it, set KVCORE_QUEUE={NO_QUEUE}"
 )
 _MAX_ROWS: Final = 1000
+_INSPECTION_DEADLINE_S: Final = 30.0
+"""An inspection may read several pages of long keys over a slow link."""
 _CHECK_INTERVAL_S: Final = 0.25
 _UPDATE_INTERVAL_S: Final = 1.0
 
@@ -109,6 +111,7 @@ class DependencyGuard:
         ungated = store.without_breaker()
         ungated.gate = Gate()
         self._read = ungated.guarded("read_dependencies", _call, deadline_s=PAGE_DEADLINE_S)
+        self._inspect = ungated.guarded("inspect", _call, deadline_s=_INSPECTION_DEADLINE_S)
         self._write = ungated.guarded("write_dependencies", self._store.transact, deadline_s=PAGE_DEADLINE_S)
         self._turn = asyncio.Lock()
         self._has_started = False
@@ -174,7 +177,7 @@ class DependencyGuard:
                 refusals.append(dependency.refusal)
             elif state != "given-up" and dependency.inspect is not None:
                 with suppress(DamagedStoreError):
-                    refusals.append(await self._read(partial(dependency.inspect, remove_wrappers(self._store))))
+                    refusals.append(await self._inspect(partial(dependency.inspect, remove_wrappers(self._store))))
 
         refusals += [
             f"this store depends on {name!r}, but no installed plugin provides that. Install the plugin again."
@@ -243,7 +246,8 @@ async def _call(read: Callable[[], Awaitable[Any]]) -> Any:
 def _build_commit(changes: Mapping[str, bool], snapshot: Snapshot) -> Commit:
     clock = HybridClock(max_ahead_ms=sys.maxsize)  # not the node's clock, so that clock skew stops no change
     for entry in snapshot.entries.values():
-        clock.observe(entry.version)
+        if not is_damaged(entry):  # the version may be damaged too
+            clock.observe(entry.version)
 
     version = clock.stamp()
     row = Entry(version, b"true")

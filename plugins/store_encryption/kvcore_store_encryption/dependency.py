@@ -1,5 +1,6 @@
 """Keeps a process that lacks the encryption keys of its store from serving that store."""
 
+import time
 from functools import partial
 from typing import Final
 
@@ -13,7 +14,9 @@ from kvcore_store_encryption.settings import (
     read_key_id,
 )
 
-_SAMPLE_KEYS: Final = 500
+_PAGE_KEYS: Final = 1000
+_MAX_PAGES: Final = 20
+_SEARCH_S: Final = 0.5
 _SAMPLE_VALUES: Final = 10
 _MAX_SAMPLE_BYTES: Final = 64 << 10
 _WITHOUT_KEYS: Final = (
@@ -63,14 +66,30 @@ async def _find_other_keys(settings: EncryptionSettings, store: Store) -> str:
 
 
 async def _sample_encrypted(store: Store) -> list[KeyMetadata]:
-    """Return the encrypted values among the first and the last keys. The last keys include kvcore's own rows."""
+    """Return encrypted values from the last keys, which include kvcore's own rows, and from the first keys.
+
+    Every start pays for this search, so it ends early in a large store. That matters only for a store of release 0.5 or
+    earlier, which has no row for its dependency, and only if most of its values are not encrypted.
+    """
     if Capability.LISTING not in store.capabilities:
         return []
 
     listing = require(store, Capability.LISTING)
-    pages = [await listing.scan(KeyRange(reverse=reverse), _SAMPLE_KEYS) for reverse in (False, True)]
-    items = {item.key: item for page in pages for item in page.items}
-    return [item for item in items.values() if _is_encrypted(item.media_type)]
+    found: dict[str, KeyMetadata] = {}
+
+    async def search(key_range: KeyRange) -> str | None:
+        page = await listing.scan(key_range, _PAGE_KEYS)
+        found.update((item.key, item) for item in page.items if _is_encrypted(item.media_type))
+        return page.after
+
+    await search(KeyRange(reverse=True))
+    ends_at = time.monotonic() + _SEARCH_S
+    after = None
+    for _ in range(_MAX_PAGES):
+        after = await search(KeyRange().after(after))
+        if after is None or found or time.monotonic() > ends_at:
+            break
+    return list(found.values())
 
 
 def _is_encrypted(media_type: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -54,13 +55,9 @@ async def test_missing_and_wrong_keys_are_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
 ) -> None:
     """An earlier release has written no record, so the values count too. A refused start changes nothing."""
-
-    async def record_nothing(_: DependencyGuard) -> None:
-        pass
-
     with monkeypatch.context() as patch:
         if not has_record:
-            patch.setattr(DependencyGuard, "start_recording", record_nothing)
+            patch.setattr(DependencyGuard, "start_recording", AsyncMock())
         async with serve(tmp_path, OLD) as http:
             if not has_record:
                 await http.put("/kv/a", content=b"secret")
@@ -70,6 +67,19 @@ async def test_missing_and_wrong_keys_are_refused(
     assert "`plaintext`" in refusal
     assert f"with the key {OLD_ID}, but this process has {NEW_ID}" in await start(tmp_path, NEW)
     assert await start(tmp_path, OLD) == ""
+
+
+async def test_one_encrypted_value_among_many_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In an earlier release, encryption was turned on without a rewrite."""
+    monkeypatch.setattr(DependencyGuard, "start_recording", AsyncMock())
+    monkeypatch.setattr("kvcore_store_encryption.dependency._PAGE_KEYS", 2)
+    monkeypatch.setattr("kvcore_store_encryption.dependency._SEARCH_S", 1000)
+    async with serve(tmp_path) as http:
+        for key in "abcdevwxyz":
+            await http.put(f"/kv/{key}", content=b"plain")
+    async with serve(tmp_path, f"{OLD} plaintext") as http:
+        await http.put("/kv/m", content=b"secret")
+    assert "no encryption keys" in await start(tmp_path)
 
 
 async def test_encryption_is_turned_on_and_off_without_a_restart(tmp_path: Path) -> None:
