@@ -90,16 +90,19 @@ class Connection:
 
         try:
             text = decode_text(self.token_file.read_bytes())
-            if "[[tokens]]" in text:
-                raise SettingsError(
-                    f"{self.token_file} has the hashes of a node's tokens, but --token-file needs your own token."
-                    " To manage the tokens in this file, use `kvctl token` with --file"
-                )
-            return text.encode("ascii").decode().strip()
         except OSError as error:
             raise SettingsError(f"cannot read the token file {self.token_file}: {error.strerror}") from None
-        except UnicodeError:
-            raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else") from None
+        except UnicodeError as error:
+            raise SettingsError(f"the token file {self.token_file}, {error}") from None
+
+        if "[[tokens]]" in text:
+            raise SettingsError(
+                f"{self.token_file} has the hashes of a node's tokens, but --token-file needs your own token."
+                " To manage the tokens in this file, use `kvctl token` with --file"
+            )
+        if not text.strip().isascii():
+            raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else")
+        return text.strip()
 
     def load_tls(self, url: str) -> TlsContext | None:
         """Return the certificates for a URL, or None if the URL has no TLS or no option names a certificate.

@@ -107,8 +107,8 @@ class _SavedCursor:
                 self._saved_cursor = decode_text(file.read_bytes()).strip() if file else ""
         except OSError as error:
             raise SettingsError(f"cannot read the cursor file {file}: {error.strerror}") from None
-        except UnicodeError:
-            raise SettingsError(f"the cursor file {file} must contain a cursor and nothing else") from None
+        except UnicodeError as error:
+            raise SettingsError(f"the cursor file {file}, {error}") from None
 
         self.cursor = self._saved_cursor or after
 

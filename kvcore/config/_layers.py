@@ -91,8 +91,8 @@ def _read_file(file: Path | None, variables: Mapping[str, str]) -> tuple[dict[Se
         if not is_named:
             _check_owner(file)
         return _toml_values(decode_text(file.read_bytes()), str(file)), file.absolute()
-    except UnicodeDecodeError:
-        raise SettingsError(f"the configuration file {file} is not UTF-8 text: save it as UTF-8") from None
+    except UnicodeError as error:
+        raise SettingsError(f"the configuration file {file}, {error}") from None
     except OSError as error:
         if isinstance(error, FileNotFoundError) and not is_named:
             return {}, None

@@ -62,7 +62,7 @@ def _read_text(setting: str, file: str, source: str) -> str:
         # Show the path only if its folder exists, because the operator may have given the secret in place of a path.
         folder = file.rpartition("/")[0]
         display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - unlike Path.is_dir, it never raises
-        reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        reason = error.strerror if isinstance(error, OSError) else str(error)
         raise SettingsError(f"{setting}: the file{display} cannot be read: {reason} (from {source})") from None
     return text.removesuffix("\n").removesuffix("\r")
 

@@ -1,6 +1,5 @@
 """Helpers for environment variables, text files, and loopback addresses."""
 
-import json
 import re
 from collections.abc import Mapping
 from ipaddress import ip_address
@@ -43,6 +42,8 @@ NOT_SETTINGS: Final = (
 
 LOCAL_URL: Final = "http://127.0.0.1:8000"
 """The default URL of a node on this machine."""
+NOT_UTF8: Final = "this is not UTF-8 text: save the file as UTF-8"
+"""What every reader of text files says about any other encoding."""
 
 _ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?(?P<path>/.*)?")
 _SERVICE_LINK: Final = re.compile(
@@ -114,11 +115,15 @@ def _unquote(text: str) -> str:
 
 
 def decode_text(data: bytes) -> str:
-    """Decode a text file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
-
-    PowerShell's `>` writes UTF-16, and Notepad adds a byte order mark.
+    """Decode a text file in UTF-8, without the byte order mark that Notepad adds.
 
     Raises:
-        UnicodeDecodeError: the file has another encoding.
+        UnicodeError: the file has another encoding. The message has the line, and quotes nothing of the file.
     """
-    return data.decode(json.detect_encoding(data))
+    text = data.decode("utf-8-sig", "surrogateescape")
+    # UTF-16 without a byte order mark is valid UTF-8, but has NULs, which no text has.
+    invalid = re.search("[\0\udc80-\udcff]", text)
+    if invalid:
+        line = text.count("\n", 0, invalid.start()) + 1
+        raise UnicodeError(f"line {line}: {NOT_UTF8}")
+    return text

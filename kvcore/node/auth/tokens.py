@@ -5,6 +5,7 @@ import hashlib
 import hmac
 import logging
 import math
+import re
 import time
 import tomllib
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -190,6 +191,10 @@ class TokenAuthenticator:
         self._shadowed_names = shadowed_names
 
 
+_QUOTATION: Final = re.compile(r"""(?<!Expected )\(?['"].{2,}['"],?\)?(?= twice| \(at )""")
+"""A name from the file in a message of tomllib. A token that was pasted in the wrong place counts as a name."""
+
+
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tokens: tuple[Token, ...] = ()
 
@@ -205,8 +210,11 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
         return convert(tree, _File, dec_hook=as_secret).tokens
     except msgspec.ValidationError as error:
         raise SettingsError(f"the token file {name}: {format_without_value(error)}") from None
-    except (ValueError, RecursionError):  # not every error is a TOMLDecodeError
-        raise SettingsError(f"the token file {name} is not valid TOML") from None
+    except UnicodeError as error:
+        raise SettingsError(f"the token file {name}, {error}") from None
+    except (ValueError, RecursionError) as error:  # not every error is a TOMLDecodeError
+        reason = _QUOTATION.sub("…", str(error))
+        raise SettingsError(f"the token file {name} is not valid TOML: {reason}") from None
 
 
 def check_unique(tokens: Iterable[Token]) -> None:

@@ -181,10 +181,9 @@ def test_a_setting_that_has_become_a_constant_is_refused(name: str) -> None:
         resolve_settings(environment={name: "4"})
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_may_come_from_windows(encoding: str) -> None:
+def test_a_file_may_come_from_windows() -> None:
     """It begins with a byte order mark, and its lines end with CR LF."""
-    Path("kvcore.toml").write_bytes("[http]\r\nport = 1\r\n".encode(encoding))
+    Path("kvcore.toml").write_bytes("[http]\r\nport = 1\r\n".encode("utf-8-sig"))
     assert resolve(PLUGINS, environment=BACKENDS).settings.http.port == 1
 
 
