@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
@@ -12,17 +12,26 @@ import typer
 from msgspec import UNSET
 
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, Connection, connected, format_error
+from kvcore.cli._input import fetch_max_value_bytes
 from kvcore.cli._options import Ack, IdempotencyKey, NoCache, describe_write, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
+from kvcore.system.environment import NOT_UTF8
 from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
-    from kvcore.cli.transfer.reader import Record
+    from kvcore.cli.transfer.reader import Record, Source
     from kvcore.client import Operation, Result
     from kvcore.wire.batch import PatchOperation
 
-_BATCH_SIZE: Final = 1000
+_MAX_CHUNK_LINES: Final = 1000
+_MAX_CHUNK_CHARS: Final = 4 << 20
+_MAX_CHUNK_READS: Final = 100
+"""The result of a read or a merge has a value of any size, and a chunk's results are in memory together."""
+_MAX_TRANSACTION_LINES: Final = 100_000
+_MAX_TRANSACTION_CHARS: Final = 32 << 20
+"""These are far above the default limits of a node, which has the last word on smaller transactions."""
+_FORM: Final = "Each operation needs one line of its own, as `jq -c` writes it"
 _UNKNOWN_OUTCOME_HINT: Final = (
     f"{RETRY_HINT}, except for patches and conditional operations without an idempotency_key: read their keys first"
 )
@@ -45,8 +54,8 @@ def batch(
     "increment", "merge" or "ttl", and optionally the conditions and "idempotency_key". An increment can also have
     "minimum" and "maximum". The file may be compressed with gzip or zstd.
 
-    Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not
-    valid, kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
+    Results are printed as JSON lines. The operations are sent up to 1,000 at a time and are not atomic. If a line is
+    not valid, kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
 
     With --atomic, up to 1,000 operations succeed or fail together. "op" can also be "check", with "if_match",
     "if_none_match", "value" or "value_base64". If a condition is not met, nothing changes and the exit code is 4.
@@ -58,11 +67,12 @@ def batch(
     """
     from kvcore.cli.transfer.reader import Source, read_lines
 
+    get_max_value_bytes = partial(fetch_max_value_bytes, connection)
     if atomic:
         if ack == "accepted":
             raise typer.BadParameter("a transaction is always stored", param_hint="--ack")
-        with Source(file) as source:
-            _run_transaction(list(read_lines(source.text)), idempotency_key, connection)
+        with Source(file, get_max_value_bytes) as source:
+            _run_transaction(_read_transaction(source), idempotency_key, connection)
         return
 
     if idempotency_key is not None:
@@ -70,17 +80,15 @@ def batch(
 
     failures = total = last_line = 0
     with (
-        Source(file) as source,
+        Source(file, get_max_value_bytes) as source,
         connection.open(unknown_outcome_hint=_UNKNOWN_OUTCOME_HINT) as client,
         progress_bar("operations done", hidden=sys.stdout.isatty()) as update_progress,
     ):
-        records = read_lines(source.text)
         try:
-            while chunk := list(islice(records, _BATCH_SIZE)):
-                operations = [_parse_operation(record) for record in chunk]
+            for operations, line in _read_chunks(read_lines(source)):
                 results = client.batch(operations, ack=ack, from_store=no_cache)
                 total += len(operations)
-                last_line = chunk[-1].number
+                last_line = line
 
                 for operation, result in zip(operations, results, strict=True):
                     show(_result_to_dict(operation, result), "", as_json=True)
@@ -95,6 +103,43 @@ def batch(
     if failures:
         print_message(f"{failures:,} of {total:,} operations failed")
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _read_chunks(records: Iterable[Record]) -> Iterator[tuple[list[Operation], int]]:
+    """Yield the operations in groups that need little memory, each with the number of its last line."""
+    from kvcore.client import Expire, Get, Merge
+
+    operations: list[Operation] = []
+    chars = reads = 0
+    for record in records:
+        operations.append(_parse_operation(record))
+        chars += len(record.text)
+        reads += isinstance(operations[-1], Get | Merge | Expire)
+
+        if len(operations) == _MAX_CHUNK_LINES or chars >= _MAX_CHUNK_CHARS or reads == _MAX_CHUNK_READS:
+            yield operations, record.number
+            operations = []
+            chars = reads = 0
+
+    if operations:
+        yield operations, record.number
+
+
+def _read_transaction(source: Source) -> list[Record]:
+    """Return all lines of a file. Raises RequestError as soon as they are too many for one request."""
+    from kvcore.cli.transfer.reader import read_lines
+
+    records = []
+    chars = 0
+    for record in read_lines(source):
+        records.append(record)
+        chars += len(record.text)
+        if len(records) > _MAX_TRANSACTION_LINES or (chars > _MAX_TRANSACTION_CHARS and source.is_too_long(chars)):
+            raise RequestError(
+                f"the first {record.number:,} lines are too much for one transaction (limits.batch_operations,"
+                " limits.batch_bytes). Split the file, or leave out --atomic"
+            )
+    return records
 
 
 def _run_transaction(records: list[Record], idempotency_key: str | None, connection: Connection) -> None:
@@ -141,6 +186,7 @@ def _parse_operation(record: Record) -> Operation:
     """
     from kvcore import client
     from kvcore.wire import batch as wire
+    from kvcore.wire.validation.entries import parse_embedded_value
 
     try:
         if record.problem:
@@ -164,10 +210,12 @@ def _parse_operation(record: Record) -> Operation:
         # Refuse a put that has both kinds of value, or neither.
         if has_json == (operation.binary_value is not UNSET):
             raise RequestError("a put needs either value or value_base64")
+        if has_json:
+            parse_embedded_value(operation, operation.media_type)  # refuses any media type but that of JSON
         return client.Put(
             operation.key,
             value,
-            media_type=operation.media_type,
+            media_type=None if has_json else operation.media_type,
             ttl_s=operation.ttl,
             expires_at=operation.expires_at,
             if_match=operation.if_match,
@@ -175,8 +223,22 @@ def _parse_operation(record: Record) -> Operation:
             idempotency_key=operation.idempotency_key,
         )
     except (KvcoreError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        message = f"line {record.number} is not a valid operation: {error}. See `kvctl batch --help`"
-        raise RequestError(message) from None
+        raise RequestError(f"line {record.number} is not a valid operation: {_explain(error, record)}") from None
+
+
+def _explain(error: Exception, record: Record) -> str:
+    """Return why a line is not an operation, and what to do."""
+    if isinstance(error, UnicodeError) or "\0" in record.text:
+        return NOT_UTF8
+    if record.problem:
+        return record.problem
+
+    is_one_object = record.text.startswith("{") and record.text.endswith("}")
+    if not is_one_object:
+        return f"{error}. {_FORM}. See `kvctl batch --help`"
+    if '"op"' not in record.text:
+        return f"{error}. {_FORM}, with the member 'op'. For keys with their values, use `kvctl import`"
+    return f"{error}. See `kvctl batch --help`"
 
 
 def _parse_patch(patch: PatchOperation) -> Operation:

@@ -14,23 +14,26 @@ import typer
 
 from kvcore.backends.authenticator import UNRESTRICTED, Grant, Scope
 from kvcore.cli._connection import Connection, connected, long_retries
+from kvcore.cli._input import LARGEST_VALUE_BYTES
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, prefix_flag, refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
 from kvcore.errors import AccessError, ForbiddenError, KvcoreError, RequestError, SettingsError, UnavailableError
 from kvcore.system.extras import install_hint
+from kvcore.system.secret import redact
 
 if TYPE_CHECKING:
     from kvcore.cli.transfer.exporter import ExportSummary
-    from kvcore.cli.transfer.importer import BatchWriter, ImportSummary
-    from kvcore.client import Client, Limits
+    from kvcore.cli.transfer.importer import ImportOptions, ImportSummary
+    from kvcore.cli.transfer.store_address import StoreAddress
+    from kvcore.cli.transfer.writer import BatchWriter
+    from kvcore.client import Caller, Client, Limits
 
 _URL: Final = re.compile(r"(?:redis|valkey|unix)[\w+-]*:/", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
 _NOT_ROUTED: Final = (*range(200, 300), 404)
 """What a proxy responds with if it does not pass a path on."""
-_LARGEST_VALUE_BYTES: Final = 64 << 20
-"""No store takes more. An import from Redis assumes this limit if a proxy hides the node's own."""
+_REDIS_PORT_PREFIX: Final = re.compile(r"redis/[0-9]+/")
 
 
 @connected
@@ -48,7 +51,8 @@ def export(
         ),
     ] = None,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Continue an interrupted export to the same file, if there is one.")
+        bool,
+        typer.Option("--resume", help="Continue an interrupted export of this store to this file, if there is one."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -96,7 +100,10 @@ def export(
         if output is None:
             summary = export_keys(client, prefix, write_json_lines, lambda current: update_progress(current.keys))
         else:
-            summary = export_file(client, prefix, output, lambda current: update_progress(current.keys), resume=resume)
+            store = _fetch_store_address(connection)
+            summary = export_file(
+                client, prefix, output, lambda current: update_progress(current.keys), store=store, resume=resume
+            )
 
     if uses_stdout:
         print_message(_format_export_summary(summary))
@@ -126,17 +133,18 @@ def import_keys(
         bool,
         typer.Option("--raw", help="Keep the exact bytes of Redis's strings for Redis clients, and skip hashes."),
     ] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value.")] = False,
     keep_versions: Annotated[
         bool,
         typer.Option(
             "--keep-versions",
-            help="Keep the versions in FILE, and skip keys that have a newer version or deletion. Needs the scope admin.",
+            help="Keep the versions in FILE. The newer version or deletion of a key wins. Needs the scope admin.",
         ),
     ] = False,
     prefix: Annotated[str, prefix_flag("Put this text before each key.")] = "",
     media_type: Annotated[
         Literal["application/octet-stream", "application/json", "text/plain"],
-        typer.Option(help="The media type of values from etcd and Consul, which do not have one."),
+        typer.Option(help="The media type of base64 values from etcd, Consul and Cloudflare."),
     ] = "application/octet-stream",
     failed: Annotated[
         Path | None,
@@ -147,7 +155,8 @@ def import_keys(
         ),
     ] = None,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Continue an interrupted import of the same file, if there is one.")
+        bool,
+        typer.Option("--resume", help="Continue an interrupted import of this file into this store, if there is one."),
     ] = False,
     dry_run: Annotated[
         bool,
@@ -155,19 +164,22 @@ def import_keys(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Import keys from a file, or from Redis or Valkey. Existing keys are overwritten.
+    """Import keys from a file, or from Redis or Valkey.
+
+    A key that exists with another value or expiry is replaced only with --overwrite. Otherwise it is named, and the
+    exit code is 4. A key with an equal value counts as done, so an import can be repeated.
 
     FILE is an export of kvctl, `etcdctl get --prefix "" -w json` or `consul kv export`, or any JSON array or JSON lines
-    with the members "key" and "value". It may be compressed with gzip or zstd. Expired keys are skipped. Entries that
-    cannot be imported are kept in a file with the reasons, which can be imported later. The exit code is then 1,
-    as it is for a file that is cut off or says that it is incomplete.
+    with the members "key" and "value", and optionally "ttl" or "expires_at". It may be compressed with gzip or zstd.
+    Expired keys are skipped. Entries that cannot be imported are kept in a file with the reasons, which can be imported
+    later. The exit code is then 1, as it is for a file that is cut off or says that it is incomplete.
 
     URL has the form redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS. The password can also be in
     REDISCLI_AUTH. The import only reads Redis. It copies strings and hashes with their expiry, and counts the keys of
     other types. Keys that fail are named on stderr, and the exit code is then 1.
 
     \b
-    kvctl import backup.jsonl.zst
+    kvctl import backup.jsonl.zst --overwrite
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
     kvctl import redis://127.0.0.1:6379/0 --match 'session:*' --dry-run
@@ -175,7 +187,9 @@ def import_keys(
     """
     from kvcore.cli.transfer.importer import Importer, ImportOptions
     from kvcore.cli.transfer.reader import Source
+    from kvcore.cli.transfer.store_address import StoreAddress
 
+    options = ImportOptions(prefix=prefix, keep_versions=keep_versions, overwrite=overwrite, media_type=media_type)
     if _URL.match(file):
         has_media_type = media_type != "application/octet-stream"
         refuse_options(
@@ -186,7 +200,7 @@ def import_keys(
             resume=resume,
         )
         pattern = "*" if match is None else match
-        _import_redis(connection, file, pattern, prefix, raw=raw, dry_run=dry_run, as_json=as_json)
+        _import_redis(connection, file, pattern, options, raw=raw, dry_run=dry_run, as_json=as_json)
         return
 
     if _ADDRESS.fullmatch(file) and not Path(file).exists():
@@ -194,16 +208,16 @@ def import_keys(
     refuse_options("it needs the URL of a Redis", match=match, raw=raw)
 
     with ExitStack() as stack:
-        source = stack.enter_context(Source(file))
+        source = stack.enter_context(Source(file, lambda: limits.max_value_bytes if limits else LARGEST_VALUE_BYTES))
         if resume and source.path is None:
             raise typer.BadParameter("this needs a file: stdin and pipes cannot be read again", param_hint="--resume")
         failed, progress_path = _choose_files(source.path, failed, dry_run=dry_run)
-        options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
 
         limits = _fetch_limits(connection, required=dry_run)
         client = stack.enter_context(connection.open(retries=long_retries()))
-        write_batch = _choose_writer(connection, client, limits, keep_versions=keep_versions, dry_run=dry_run)
-        importer = Importer(source, options, failed, progress_path, resume=resume)
+        write_batch = _choose_writer(connection, client, limits, options, dry_run=dry_run)
+        store = _fetch_store_address(connection) if progress_path else StoreAddress()
+        importer = Importer(source, options, failed, progress_path, store=store, resume=resume)
         update_progress = stack.enter_context(
             progress_bar("entries read", source.stat.st_size if source.stat else None)
         )
@@ -228,21 +242,28 @@ def import_keys(
     is_partial = file.endswith(".part")
     if is_partial:
         print_message(f"{file} is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`")
-    if summary.failed or is_partial:
+    _exit_unless_complete(summary, has_failed=is_partial)
+
+
+def _exit_unless_complete(summary: ImportSummary, *, has_failed: bool = False) -> None:
+    if summary.skipped.existing:
+        print_message("to replace the keys that exist, import again with --overwrite")
+    if summary.failed or has_failed:
         raise typer.Exit(ExitCode.FAILED)
-
-
-def _warn_about_prefix(prefix: str, database: int, *, raw: bool) -> None:
-    if raw and not re.search(r"[0-9]/$", prefix):
-        print_message(f"warning: Redis clients need a prefix such as --prefix redis/{database}/")
-    elif not raw and re.fullmatch(r"redis/[0-9]+/", prefix):
-        print_message("warning: without --raw, Redis clients will read text with the quotes of a JSON string")
+    if summary.skipped.existing:
+        raise typer.Exit(ExitCode.CONDITION_FAILED)
 
 
 def _import_redis(
-    connection: Connection, url: str, pattern: str, prefix: str, *, raw: bool, dry_run: bool, as_json: bool
+    connection: Connection, url: str, pattern: str, options: ImportOptions, *, raw: bool, dry_run: bool, as_json: bool
 ) -> None:
-    """Import the keys of a Redis that match `pattern`, with `prefix` before their names, and print a summary."""
+    """Import the keys of a Redis that match `pattern`, and print a summary."""
+    prefix = options.prefix
+    if not raw and _REDIS_PORT_PREFIX.match(prefix):
+        raise typer.BadParameter(
+            f'Redis clients read the keys under {prefix!r}, and would get "tea" with quotes for tea. Add --raw',
+            param_hint="--prefix",
+        )
     if not find_spec("redis"):
         raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
 
@@ -261,18 +282,19 @@ def _import_redis(
 
     with closing(RedisConnection(url)) as redis:
         limits = _fetch_limits(connection, required=dry_run)
-        max_value_bytes = limits.max_value_bytes if limits else _LARGEST_VALUE_BYTES
+        max_value_bytes = limits.max_value_bytes if limits else LARGEST_VALUE_BYTES
         reader = RedisReader(redis, pattern=pattern, prefix=prefix, raw=raw, max_value_bytes=max_value_bytes)
         for warning in reader.check_server():
             print_message(f"warning: {warning}")
-        _warn_about_prefix(prefix, redis.database, raw=raw)
+        if raw and not re.search(r"[0-9]/$", prefix):
+            print_message(f"warning: Redis clients need a prefix such as --prefix redis/{redis.database}/")
 
         try:
             with (
                 connection.open(retries=long_retries()) as client,
                 progress_bar("keys read", reader.count_keys()) as update_progress,
             ):
-                write_batch = _choose_writer(connection, client, limits, keep_versions=False, dry_run=dry_run)
+                write_batch = _choose_writer(connection, client, limits, options, dry_run=dry_run)
                 write_batches(reader.read_batches(), write_batch, summary, report)
         except BaseException:  # also Ctrl-C; raised again
             if summary.read:
@@ -284,9 +306,7 @@ def _import_redis(
     if skipped:
         text += "\nskipped other types: " + ", ".join(f"{count:,} {kind}" for kind, count in skipped)
     show({"url": redis.name, "summary": summary, "skipped_types": dict(skipped)}, text, as_json=as_json)
-
-    if summary.failed:
-        raise typer.Exit(ExitCode.FAILED)
+    _exit_unless_complete(summary)
 
 
 def _format_redis_name(name: bytes) -> str:
@@ -297,14 +317,17 @@ def _format_redis_name(name: bytes) -> str:
 
 
 def _choose_writer(
-    connection: Connection, client: Client, limits: Limits | None, *, keep_versions: bool, dry_run: bool
+    connection: Connection, client: Client, limits: Limits | None, options: ImportOptions, *, dry_run: bool
 ) -> BatchWriter:
     from kvcore.cli.transfer.dry_run import DryRunWriter
-    from kvcore.cli.transfer.importer import ItemWriter
+    from kvcore.cli.transfer.writer import Comparison, ItemWriter
 
     if limits and dry_run:
-        return DryRunWriter(limits, _fetch_grant(connection), keep_versions=keep_versions)
-    return ItemWriter(client, keep_versions=keep_versions)
+        comparison = None if options.keep_versions or options.overwrite else Comparison(client)
+        return DryRunWriter(
+            limits, _fetch_grant(connection), keep_versions=options.keep_versions, comparison=comparison
+        )
+    return ItemWriter(client, keep_versions=options.keep_versions, overwrite=options.overwrite)
 
 
 def _choose_files(source: Path | None, failed: Path | None, *, dry_run: bool) -> tuple[Path, Path | None]:
@@ -354,26 +377,47 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
     return limits
 
 
-def _fetch_grant(connection: Connection) -> Grant:
-    """Return what the token allows. If a proxy hides that, say so and allow everything."""
+def _fetch_caller(connection: Connection) -> Caller | None:
+    """Return the response of /whoami, or None if a proxy hides it."""
     with connection.open() as client:
         try:
-            caller = client.whoami()
+            return client.whoami()
         except (ForbiddenError, RequestError, UnavailableError) as error:
             if isinstance(error, UnavailableError) and error.status not in _NOT_ROUTED:
                 raise
-            print_message("warning: the dry run cannot check the token, because /whoami does not reach a node")
-            return UNRESTRICTED
+            return None
+
+
+def _fetch_store_address(connection: Connection) -> StoreAddress:
+    from kvcore.cli.transfer.store_address import StoreAddress
+
+    caller = _fetch_caller(connection)
+    return StoreAddress(redact(connection.url).rstrip("/"), caller.store_id if caller else None)
+
+
+def _fetch_grant(connection: Connection) -> Grant:
+    """Return what the token allows. If a proxy hides that, say so and allow everything."""
+    caller = _fetch_caller(connection)
+    if caller is None:
+        print_message("warning: the dry run cannot check the token, because /whoami does not reach a node")
+        return UNRESTRICTED
     return Grant(caller.name, cast("frozenset[Scope]", frozenset(caller.scopes)), tuple(caller.prefixes))
 
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     skipped = summary.skipped
-    remedy = "to overwrite those keys, import without --keep-versions"
-    older = f" {skipped.newer:,} older than on the node ({remedy})," if skipped.newer else ""
+    unchanged = f", {summary.unchanged:,} of them were there already" if summary.unchanged else ""
+    remedy = "to replace those keys, import with --overwrite and without --keep-versions"
+    rare_counts = {
+        "folders skipped": skipped.folders,
+        "left because the key exists": skipped.existing,
+        f"older than on the node ({remedy})": skipped.newer,
+    }
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
-        f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
-        f" {skipped.expired:,} expired,{older} {summary.failed:,} failed"
+        f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB{unchanged}),"
+        f" {skipped.expired:,} expired,"
+        + "".join(f" {count:,} {text}," for text, count in rare_counts.items() if count)
+        + f" {summary.failed:,} failed"
         + "".join(f"; dropped {feature}: {count:,}" for feature, count in summary.dropped.items())
     )

@@ -41,6 +41,13 @@ def can_replace(path: Path) -> bool:
     return not os.path.lexists(target) or (target.is_file() and os.access(target, os.W_OK))
 
 
+def open_stdin() -> IO[bytes]:
+    """Return stdin. Raises SettingsError if it is closed."""
+    if sys.stdin is None:
+        raise SettingsError("cannot read stdin: it is closed")
+    return sys.stdin.buffer
+
+
 def open_output(path: Path, mode: str = "wb") -> IO[bytes]:
     """Open a file for writing. Only its owner can read a new file, because values can be secrets."""
     return open(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))

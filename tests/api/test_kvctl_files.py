@@ -15,7 +15,7 @@ from deploy.servers.nodes import NodeProcess
 from kvcore.client import Client
 
 Shell = Callable[[str], None]
-ETCD = '{"header":{},"kvs":[{"key":"ZXRjZA==","create_revision":1,"mod_revision":1,"version":1}]'
+ETCD = '{"header":{},"kvs":[{"key":"ZXRjZA==","create_revision":1,"mod_revision":1,"version":1,"value":"MQ=="}]'
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -168,8 +168,23 @@ def test_a_redis_client_goes_on_after_a_raw_import(source: Any) -> None:
 
 def test_an_import_that_redis_clients_cannot_read_gets_a_warning(source: Any, target: Target) -> None:
     """The dry run warns too, so that the user learns of the mistake before stopping any program."""
-    assert "without --raw" in Target(target._url, "redis/0/").run(source, "--dry-run").stderr
+    assert "Add --raw" in Target(target._url, "redis/0/").run(source, code=2).stderr
     assert "need a prefix" in Target(target._url, "redis/0").run(source, "--dry-run", "--raw").stderr
+
+
+def test_another_value_is_replaced_only_with_overwrite(source: Any, target: Target) -> None:
+    """A repeated import names the key that has changed, and takes the others as done."""
+    source.mset({"drink": "tea", "cups": 1})
+    source.expire("cups", 3600)
+    target.run(source)
+    target.run(source)
+
+    source.set("drink", "coffee")
+    assert "drink' exists" in target.run(source, code=4).stderr
+    assert target.read()["drink"].json() == "tea"
+
+    target.run(source, "--overwrite")
+    assert target.read()["drink"].json() == "coffee"
 
 
 def test_raw_is_refused_for_a_file(target: Target) -> None:

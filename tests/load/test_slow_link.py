@@ -187,7 +187,7 @@ def test_the_feed_and_the_history_keep_up(node: NodeProcess, tmp_path: Path) -> 
         # The second import is small, but replaces large values.
         for value_bytes in (100_000, 50, 100_000):
             values = write_entries(tmp_path / "history.jsonl", "history/large/", 60, value_bytes)
-            run(node, "import", tmp_path / "history.jsonl")
+            run(node, "import", tmp_path / "history.jsonl", "--overwrite")
             assert export(node, "history/large/") == values
         run(node, "delete", "--prefix", "history/large/", "--yes", "--no-undo")
 
@@ -198,7 +198,7 @@ def test_a_short_import_replaces_large_values_with_a_history(node: NodeProcess, 
     with second_client(node):
         for value_bytes in (100_000, 50):
             values = write_entries(tmp_path / "history.jsonl", "history/", 8, value_bytes)
-            run(node, "import", tmp_path / "history.jsonl")
+            run(node, "import", tmp_path / "history.jsonl", "--overwrite")
             assert export(node, "history/") == values
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from kvcore.backends.authenticator import SYSTEM_PREFIX, Grant
 from kvcore.cli.transfer.entries import ImportItem
-from kvcore.cli.transfer.importer import Result
+from kvcore.cli.transfer.writer import Comparison, Result, follow_last_entries
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry, Limits, Version, to_unix_ms
 from kvcore.wire.kv import EmbeddedValue
@@ -15,15 +15,23 @@ from kvcore.wire.validation.entries import EntryValidator, check_expiry, parse_e
 class DryRunWriter:
     """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.
 
-    `limits` are the node's limits, and `grant` is what the token allows.
+    `limits` are the node's limits, and `grant` is what the token allows. With a `comparison`, existing keys would
+    keep their values.
     """
 
     def __init__(
-        self, limits: Limits, grant: Grant, *, keep_versions: bool, now_s: Callable[[], float] = time.time
+        self,
+        limits: Limits,
+        grant: Grant,
+        *,
+        keep_versions: bool,
+        comparison: Comparison | None = None,
+        now_s: Callable[[], float] = time.time,
     ) -> None:
         self._validator = EntryValidator(limits)
         self._keep_versions = keep_versions
         self._grant = grant
+        self._comparison = comparison
         self._now_s = now_s
 
     def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
@@ -36,7 +44,12 @@ class DryRunWriter:
             prefix = min(self._grant.prefixes, key=lambda each: each.startswith(SYSTEM_PREFIX), default="")
             self._grant.check("write", prefix)
 
-        return [self._check_item(item) for item in items]
+        results = [self._check_item(item) for item in items]
+        if self._comparison:
+            valid = {index: item for index, item in enumerate(items) if results[index] == "written"}
+            for index, result in zip(valid, self._comparison.run([*valid.values()], if_hidden=None), strict=True):
+                results[index] = result or "written"
+        return follow_last_entries(items, results)
 
     def _check_item(self, item: ImportItem) -> Result:
         """Return the error with which the node would refuse an item, or else "written". Nothing is written."""

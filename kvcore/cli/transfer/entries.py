@@ -1,22 +1,29 @@
-"""A key and its value as one JSON object: a line of an export, or an entry from an export of etcd or Consul.
+"""A key and its value as one JSON object: a line of an export, or an entry that another program has written.
 
 A JSON value is copied into the line as it was written, so numbers keep all digits. All other values are in base64.
 
 etcd and Consul also use base64. Their entries are recognized by the members that they always have. Sources:
-`etcdctl get -w json` of etcd 3.5, and `command/kv/impexp` and `api/kv.go` of Consul.
+`etcdctl get -w json` of etcd 3.5, `command/kv/impexp` and `api/kv.go` of Consul, and `kv/namespaces/bulk.ts` of
+Cloudflare's SDK.
+
+A member that may change a value or its lifetime is applied or refused. Only other members, such as `id`, are dropped.
 """
 
-import json
-from datetime import datetime
+import re
+from datetime import UTC, datetime
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
+from msgspec.structs import replace
 
 from kvcore.client import Value
 from kvcore.errors import RequestError
-from kvcore.model import JSON
-from kvcore.wire.decoding import convert, json_decoder
+from kvcore.model import JSON, MAX_TTL_S
+from kvcore.system.environment import NOT_UTF8
+from kvcore.wire.decoding import json_decoder
+
+Members = dict[str, Raw]
 
 OCTET_STREAM: Final = "application/octet-stream"
 
@@ -24,7 +31,8 @@ OCTET_STREAM: Final = "application/octet-stream"
 class ImportItem(msgspec.Struct, frozen=True, gc=False):
     """A key to be imported.
 
-    `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "leases".
+    `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "flags". With
+    `has_ttl`, the source has a duration, and `expires_at` was computed from it.
     """
 
     key: str
@@ -33,6 +41,11 @@ class ImportItem(msgspec.Struct, frozen=True, gc=False):
     version: str | None = None
     expires_at: datetime | None = None
     dropped: tuple[str, ...] = ()
+    has_ttl: bool = False
+
+
+class NoEntryError(RequestError):
+    """The text is not a JSON object with a key."""
 
 
 class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
@@ -46,29 +59,30 @@ class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     expires_at: Annotated[datetime, Meta(tz=True)] | None = None
 
 
-class EtcdEntry(msgspec.Struct, frozen=True):
-    """A key of etcd. Empty members are left out, and the gRPC gateway writes numbers as text."""
-
-    key: bytes
-    value: bytes = b""
-    lease: int | str = 0
-
-
-class ConsulEntry(msgspec.Struct, frozen=True):
-    """A key of Consul."""
-
-    key: str
-    value: bytes | None
-    flags: int
-
-
 _ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
-_CONSUL_MEMBERS: Final = frozenset(("key", "flags", "value"))
-_ALL_CONSUL_MEMBERS: Final = _CONSUL_MEMBERS.union(
-    ("createindex", "modifyindex", "lockindex", "session", "namespace", "partition")
+_CONSUL_MEMBERS: Final = frozenset(
+    ("key", "value", "flags", "createindex", "modifyindex", "lockindex", "session", "namespace", "partition")
 )
+_LIFETIME: Final = re.compile(
+    r"(?<![a-z])p?ttl|ttl(?![a-z])|expir|life_?time|time_?to_?live|max_?age|timeout|deadline|valid_?(until|to)|not_?after"
+    r"|^(exp|p?x|ex|[ep]xat|lease(_?id)?)$"
+)
+_MEANING: Final = re.compile(
+    r"encod|base_?64|b64|^(is_?)?(binary|hex|gzip|zipped)|compress|encrypt|(content|media|mime)_?type"
+    r"|^(is_?)?(deleted?|removed|tombstone)(_?at)?$|^if_?(none_?)?(match|absent)$|^value_?(gone|hex|bytes)$"
+)
+"""These two match the names, in snake case, that programs give to members which an import must not drop."""
+_WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|[- ]")
+_UNSET_VALUES: Final = (b"null", b"false", b'""')
+_PLAIN_VALUES: Final = (b'"utf-8"', b'"utf8"', b'"json"', b'"application/json"', b'"none"')
+_NO_TTL: Final = -1
+"""What Redis and its dump programs write for a key that does not expire."""
+_MIN_UNIX_TIME_S: Final = 10**9
+"""As a duration, this is 31 years, and as a time it is in 2001. So it tells the two apart."""
+
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = json_decoder(ExportLine).decode
+_decode_members: Final = json_decoder(Members).decode
 
 
 def encode_line(key: str, value: Value) -> bytes:
@@ -85,8 +99,10 @@ def encode_line(key: str, value: Value) -> bytes:
     return _encode(line) + b"\n"
 
 
-def parse_item(entry: str, media_type: str = OCTET_STREAM) -> ImportItem:
-    """Return the key in an entry. Values from etcd and Consul have no media type, so they get `media_type`.
+def parse_item(entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0) -> ImportItem | None:
+    """Return the key in an entry, or None for a folder of Consul.
+
+    Bytes from other programs have no media type, so they get `media_type`. A TTL begins at the Unix time `now_s`.
 
     Raises:
         RequestError: the entry is not valid; the message says why.
@@ -96,12 +112,34 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM) -> ImportItem:
         try:
             return _line_to_item(_decode(data))
         except msgspec.ValidationError:
-            # The entry is not a line of `kvctl export`, so try the other formats.
-            return _parse_etcd_or_consul(json.loads(data), media_type) or _parse_other_object(data)
+            return _parse_other_object(_decode_members(data), media_type, now_s)
     except UnicodeError:
-        raise RequestError("this is not valid UTF-8") from None
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise RequestError(str(error)) from None
+        raise RequestError(NOT_UTF8) from None
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise RequestError(NOT_UTF8) if "\0" in entry else NoEntryError(str(error)) from None
+
+
+def read_members(entry: str) -> Members:
+    """Return the members of an entry by their names in lower case, or none if it is not an object."""
+    try:
+        return _to_lower_case(_decode_members(entry))
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return {}
+
+
+def is_from_etcd(members: Members) -> bool:
+    """Return True if members, whose names are in lower case, are those of a key of etcd."""
+    return members.keys() >= _ETCD_MEMBERS
+
+
+def may_be_from_consul(members: Members) -> bool:
+    """Return True if Consul would import these members. Its own export always has `flags` too.
+
+    Other programs have `flags` as well, as memcached does, so an unknown member or another type rules Consul out.
+    """
+    if not ("key" in members and "value" in members and members.keys() <= _CONSUL_MEMBERS):
+        return False
+    return bytes(members.get("flags", b"0")).isdigit() and bytes(members["value"]).startswith((b'"', b"null"))
 
 
 def _line_to_item(line: ExportLine) -> ImportItem:
@@ -121,35 +159,132 @@ def _line_to_item(line: ExportLine) -> ImportItem:
     return ImportItem(line.key, value, media_type, line.version or None, line.expires_at)
 
 
-def _parse_etcd_or_consul(entry: Any, media_type: str) -> ImportItem | None:
-    """Return the key in an entry of etcd or Consul, or None if it is neither."""
-    if not isinstance(entry, dict):
+def _parse_other_object(members: Members, media_type: str, now_s: float) -> ImportItem | None:
+    """Return the key in an object that is not a line of an export. Each step removes the members that it has used."""
+    if "op" in members:
+        raise RequestError("this has the member 'op', so it is an operation. To run operations, use `kvctl batch`")
+
+    lower = _to_lower_case(members)  # the API of Consul writes "Key", not "key"
+    if is_from_etcd(lower):
+        return _apply_other_members(_take_etcd_item(lower, media_type), lower, now_s)
+    if "flags" in lower and may_be_from_consul(lower):
+        return _parse_consul_item(lower, media_type)
+    return _apply_other_members(_take_item(members, media_type), members, now_s)
+
+
+def _to_lower_case(members: Members) -> Members:
+    return {name.lower(): member for name, member in members.items()}
+
+
+def _take(members: Members, name: str, type_: Any) -> Any:
+    """Remove a member, and return its value, or None if it is missing or null."""
+    try:
+        return json_decoder(type_ | None).decode(members.pop(name, b"null"))
+    except msgspec.ValidationError as error:
+        raise RequestError(f"the member {name!r} is not valid: {error}") from None
+
+
+def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
+    """Return the key of etcd. etcd leaves out empty members, and its gRPC gateway writes numbers as text."""
+    key = _take(members, "key", bytes) or b""
+    value = _take(members, "value", bytes) or b""
+    if _take(members, "lease", int | str) not in (None, 0, "0"):
+        raise RequestError(
+            "the key has a lease, and etcd does not export when that ends. Replace the member 'lease' by a 'ttl' in"
+            " seconds, or remove it if the key should never expire"
+        )
+
+    for name in _ETCD_MEMBERS:
+        members.pop(name, None)
+    try:
+        return ImportItem(key.decode(), value, media_type)
+    except UnicodeDecodeError:
+        raise RequestError("the name of a key must be UTF-8") from None
+
+
+def _parse_consul_item(members: Members, media_type: str) -> ImportItem | None:
+    key = _take(members, "key", str) or ""
+    try:
+        value = _take(members, "value", bytes) or b""
+    except RequestError:
+        raise RequestError("the value is not base64, which it must be in a file of Consul (with 'flags')") from None
+
+    if key.endswith("/") and not value:
         return None
-
-    members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
-    if members.keys() >= _ETCD_MEMBERS:
-        etcd = convert(members, EtcdEntry)
-        return ImportItem(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
-
-    # Other programs have `flags` too, as memcached does. Decoding their values from base64 would change them.
-    has_consul_members = _CONSUL_MEMBERS <= members.keys() <= _ALL_CONSUL_MEMBERS
-    has_consul_types = type(members.get("flags")) is int and isinstance(members.get("value"), str | None)
-    if has_consul_members and has_consul_types:
-        consul = convert(members, ConsulEntry)
-        return ImportItem(consul.key, consul.value or b"", media_type, dropped=("flags",) if consul.flags else ())
-    return None
+    if _take(members, "session", str):
+        raise RequestError("the key may end with its session. Remove the member 'Session' if it should never expire")
+    return ImportItem(key, value, media_type, dropped=("flags",) if _take(members, "flags", int) else ())
 
 
-def _parse_other_object(data: bytes) -> ImportItem:
-    """Return the key in an object that has more members than a line of an export. The item names them as dropped."""
-    members = json_decoder(dict[str, Raw]).decode(data)
-    known = {name: raw for name, raw in members.items() if name in ExportLine.__struct_fields__}
+def _take_item(members: Members, media_type: str) -> ImportItem:
+    """Return the key that the members of an export describe, together with Cloudflare's `base64`."""
+    if "key" not in members:
+        raise NoEntryError("the member 'key' is missing")
+
+    known = {name: members.pop(name) for name in ExportLine.__struct_fields__ if name in members}
     if "version" in known and not bytes(known["version"]).startswith(b'"'):  # another system's version, such as 3
-        del known["version"]
+        members["version"] = known.pop("version")
 
-    item = _line_to_item(_decode(_encode(known)))
-    dropped = tuple(f"members {name[:40]!r}" for name in members if name not in known)
-    return msgspec.structs.replace(item, dropped=dropped)
+    if _take(members, "base64", bool) and "value" in known and "value_base64" not in known:
+        known["value_base64"] = known.pop("value")
+        known.setdefault("media_type", Raw(_encode(media_type)))
+
+    try:
+        return _line_to_item(_decode(_encode(known)))
+    except msgspec.ValidationError as error:
+        raise RequestError(str(error)) from None
+
+
+def _apply_other_members(item: ImportItem, members: Members, now_s: float) -> ImportItem:
+    """Return the item with the expiry in `members`, and with the names of the remaining members as dropped."""
+    item = _apply_expiry(item, members, now_s)
+
+    for name, member in members.items():
+        words = _WORD_BOUNDARY.sub("_", name).lower()
+        is_lifetime = _LIFETIME.search(words)
+        if not (is_lifetime or _MEANING.search(words)) or bytes(member) in _UNSET_VALUES:
+            continue
+        if is_lifetime:
+            raise RequestError(
+                f"the member {name[:40]!r} may set a lifetime. Replace it by 'ttl' in seconds or by 'expires_at', or"
+                " remove it"
+            )
+        if bytes(member).lower() not in _PLAIN_VALUES:
+            raise RequestError(
+                f"the member {name[:40]!r} may change what is to be stored. Remove it, and give JSON as 'value', or"
+                " bytes as 'value_base64' with a 'media_type'"
+            )
+
+    return replace(item, dropped=tuple(f"members {name[:40]!r}" for name in members))
+
+
+def _apply_expiry(item: ImportItem, members: Members, now_s: float) -> ImportItem:
+    """Apply `ttl` as in `PUT /kv`, or Cloudflare's `expiration_ttl` or `expiration`."""
+    numbers = {name: _take(members, name, float) for name in ("ttl", "expiration_ttl", "expiration")}
+    if numbers["ttl"] == _NO_TTL:
+        numbers["ttl"] = None
+    given = {name: number for name, number in numbers.items() if number is not None}
+    if not given:
+        return item
+
+    names = [*given, "expires_at"] if item.expires_at else [*given]
+    if len(names) > 1:
+        raise RequestError(f"the members {names[0]!r} and {names[1]!r} both set the lifetime. Remove one of them")
+
+    ((name, seconds),) = given.items()
+    if name == "expiration":
+        if not _MIN_UNIX_TIME_S <= seconds <= now_s + MAX_TTL_S:
+            raise RequestError(
+                "the member 'expiration' must be a time in seconds since 1970. For a duration, use 'ttl'"
+            )
+        return replace(item, expires_at=datetime.fromtimestamp(seconds, UTC))
+
+    if not 0 < seconds < _MIN_UNIX_TIME_S:
+        raise RequestError(
+            f"the member {name!r} must be a number of seconds above 0 and below {_MIN_UNIX_TIME_S:,}. For a time in"
+            " seconds since 1970, use 'expiration'. Remove the member if the key should never expire"
+        )
+    return replace(item, expires_at=datetime.fromtimestamp(now_s + seconds, UTC), has_ttl=True)
 
 
 def _fits_in_a_line(value: bytes) -> bool:

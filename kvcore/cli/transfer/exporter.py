@@ -14,6 +14,7 @@ from kvcore.cli._output import print_message
 from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import encode_line
 from kvcore.cli.transfer.reader import zstd
+from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.client import Client, ListedKey
 from kvcore.errors import KeyTooLongError, SettingsError, UnreadableValueError
 from kvcore.wire.decoding import json_decoder
@@ -34,6 +35,7 @@ class _Progress(msgspec.Struct, forbid_unknown_fields=True):
     """How far an export has come: the cursor of the next page, and the size of the file before that page."""
 
     prefix: str
+    store: StoreAddress = StoreAddress()
     summary: ExportSummary = msgspec.field(default_factory=ExportSummary)
     cursor: str | None = None
     file_bytes: int = 0
@@ -56,12 +58,13 @@ def export(
 
 
 def export_file(
-    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, resume: bool = False
+    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, store: StoreAddress, resume: bool = False
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
     The file is called `FILE.part` until it is complete, so a failed export does not destroy an old backup. With
-    `resume`, an interrupted export continues. A pipe or a device is written directly, and cannot be resumed.
+    `resume`, an interrupted export of the same `store` continues. A pipe or a device is written directly, and cannot be
+    resumed.
 
     An export that lacks unreadable values does not replace an existing file either, and becomes `FILE.incomplete`.
 
@@ -95,7 +98,10 @@ def export_file(
             progress_path.unlink(missing_ok=True)
             part_path.unlink(missing_ok=True)
         part_path.touch(mode=0o600)
-        progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
+        progress = _Progress(prefix, store)
+        if progress_path.exists():
+            progress = _load_progress(progress_path, part_path, prefix)
+            store.check_same(progress.store, progress_path)
         # Drop what was written after the last saved progress, because that page is exported again.
         os.truncate(part_path, progress.file_bytes)
 

@@ -8,22 +8,23 @@ import json
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, Final, Literal, TypeVar
+from typing import IO, Final, TypeVar
 
 import msgspec
 
+from kvcore.cli._output import print_message
 from kvcore.cli.files import fsync_path, is_stream, open_to_append, replace_file, translate_write_errors
-from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, parse_item
+from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, NoEntryError, parse_item
+from kvcore.cli.transfer.formats import settle_format
 from kvcore.cli.transfer.reader import Record, Source, read_records
-from kvcore.cli.transfer.request_size import count_bytes, create_request_size
-from kvcore.client import Client, EntryToRestore, Put
-from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
-from kvcore.system.page_size import count_fitting
+from kvcore.cli.transfer.store_address import StoreAddress
+from kvcore.cli.transfer.writer import BatchWriter, Result
+from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, without_frames
 from kvcore.wire.decoding import convert, json_decoder
 
 Origin = TypeVar("Origin")
@@ -33,39 +34,44 @@ _MAX_BATCH_CHARS: Final = 2 << 20
 _MAX_CONCURRENT_BATCHES: Final = 3
 _MAX_INVALID_FIRST_BATCHES: Final = 3
 _MAX_DROPPED_KINDS: Final = 10
+_FORMS: Final = (
+    'An import needs JSON lines or a JSON array of objects such as {"key": "tea", "value": 3}. To convert an object'
+    " that maps keys to values, use `jq to_entries`"
+)
 
-Result = Literal["written", "expired", "newer"] | KvcoreError
-"""What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
-BatchWriter = Callable[[Sequence[ImportItem]], list[Result]]
-"""Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
 Batch = list[tuple[Origin, ImportItem | Result]]
 """Records of a file or names in Redis, each with the item to send, or with its result if there is nothing to send."""
 
 
 class ImportOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How to import. `prefix` is put before each key. `media_type` is for values of etcd and Consul."""
+    """How to import. `prefix` is put before each key. `media_type` is for bytes that come without one."""
 
     prefix: str = ""
     keep_versions: bool = False
+    overwrite: bool = False
     media_type: str = OCTET_STREAM
 
 
 class SkipCounts(msgspec.Struct, kw_only=True):
-    """How many entries were not written because they had expired, or because the node has a newer version."""
+    """How many entries were not written, for each reason. See `Result`."""
 
     expired: int = 0
     newer: int = 0
+    existing: int = 0
+    folders: int = 0
 
 
 class ImportSummary(msgspec.Struct, kw_only=True):
     """How many entries were read, and what happened to them.
 
-    `bytes` is the size of the written keys and values. `dropped` counts what kvcore cannot store, such as leases.
-    `seconds` covers only this run. The other fields include the interrupted runs before it.
+    `written` includes the `unchanged` entries, whose keys had that value already. `bytes` is the size of the written
+    keys and values. `dropped` counts what kvcore cannot store, such as Consul's flags. `seconds` covers only this run.
+    The other fields include the interrupted runs before it.
     """
 
     read: int = 0
     written: int = 0
+    unchanged: int = 0
     skipped: SkipCounts = msgspec.field(default_factory=SkipCounts)
     failed: int = 0
     dropped: dict[str, int] = {}
@@ -79,8 +85,13 @@ class ImportSummary(msgspec.Struct, kw_only=True):
             self.skipped.expired += 1
         elif result == "newer":
             self.skipped.newer += 1
-        elif isinstance(item, ImportItem) and result == "written":
+        elif result == "exists":
+            self.skipped.existing += 1
+        elif result == "folder":
+            self.skipped.folders += 1
+        elif isinstance(item, ImportItem) and result in ("written", "unchanged"):
             self.written += 1
+            self.unchanged += result == "unchanged"
             self.bytes += len(item.key.encode()) + len(item.value)
             self._count_dropped(item.dropped)
         else:
@@ -101,69 +112,7 @@ class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     options: ImportOptions
     summary: ImportSummary
     failed_bytes: int
-
-
-class ItemWriter:
-    """Writes items to a node: with new versions, or if `keep_versions` is set, with the versions in the file."""
-
-    def __init__(self, client: Client, *, keep_versions: bool) -> None:
-        self._client = client
-        self._keep_versions = keep_versions
-        self._request_size = create_request_size()
-
-    def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
-        """Write items and return the result of each. The slower the node is, the more requests this makes.
-
-        Raises:
-            KvcoreError: the node is unavailable, or refuses every request.
-        """
-        sizes = [count_bytes(item.key, len(item.value)) for item in items]
-
-        results: list[Result] = []
-        while len(results) < len(items):
-            start = len(results)
-            end = start + count_fitting(sizes[start:], self._request_size.limit)
-            with self._request_size.measure(sum(sizes[start:end])):
-                results += self._write(items[start:end])
-        return results
-
-    def _write(self, items: Sequence[ImportItem]) -> list[Result]:
-        """Write items in one request. If the node rejects the request, bisect it to find the invalid items."""
-        try:
-            return self._restore(items) if self._keep_versions else self._put(items)
-        except UnsupportedError:
-            raise
-        except RequestError as error:
-            if len(items) == 1:
-                return [error]
-
-        middle = len(items) // 2
-        return self._write(items[:middle]) + self._write(items[middle:])
-
-    def _put(self, items: Sequence[ImportItem]) -> list[Result]:
-        operations = [
-            Put(item.key, item.value, media_type=item.media_type, expires_at=item.expires_at) for item in items
-        ]
-
-        # With ack="accepted" the store could still reject a write that was counted as written.
-        results = self._client.batch(operations, ack="stored")
-        for result in results:
-            if isinstance(result, UnavailableError):
-                raise result
-        return [result if isinstance(result, KvcoreError) else "written" for result in results]
-
-    def _restore(self, items: Sequence[ImportItem]) -> list[Result]:
-        entries = [
-            EntryToRestore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
-        ]
-
-        results: list[Result] = []
-        for outcome in self._client.admin.restore(entries):
-            if isinstance(outcome, KvcoreError):
-                results.append(outcome)
-            else:
-                results.append("written" if outcome.detail == "restored" else outcome.detail)
-        return results
+    store: StoreAddress = StoreAddress()
 
 
 def write_batches(
@@ -173,6 +122,8 @@ def write_batches(
     on_batch: Callable[[list[tuple[Origin, KvcoreError]]], object],
 ) -> None:
     """Write several batches at once. In their order, count each in `summary`, and pass its failures to `on_batch`.
+
+    A key that keeps another value is named on stderr.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses every request.
@@ -192,6 +143,8 @@ def write_batches(
             summary.count_entry(item, result)
             if isinstance(result, KvcoreError):
                 failures.append((origin, result))
+            elif result == "exists" and isinstance(item, ImportItem):
+                print_message(f"the key {item.key!r} exists, and keeps its value")
 
         summary.seconds = time.monotonic() - started_at
         on_batch(failures)
@@ -224,7 +177,7 @@ class Importer:
     Entries that fail are kept in `failed_path`. The progress is saved in `progress_path`, unless that is None.
 
     Raises:
-        SettingsError: `failed_path` exists already, or the saved progress belongs to another file or options.
+        SettingsError: `failed_path` exists already, or the saved progress belongs to another file, options or store.
     """
 
     def __init__(
@@ -234,6 +187,7 @@ class Importer:
         failed_path: Path,
         progress_path: Path | None,
         *,
+        store: StoreAddress,
         resume: bool = False,
         now_s: Callable[[], float] = time.time,
     ) -> None:
@@ -241,6 +195,7 @@ class Importer:
         self._options = options
         self._failed_path = failed_path
         self._progress_path = progress_path
+        self._store = store
         self._now_s = now_s
         self._file_id = (source.stat.st_size, source.stat.st_mtime_ns) if source.stat else (0, 0)
 
@@ -266,12 +221,16 @@ class Importer:
         Raises:
             KvcoreError: no entry at the beginning is valid, or the node is unavailable or refuses every request.
         """
-        with ExitStack() as stack:
-            if is_stream(self._failed_path):  # opened only once, because closing a pipe ends its reader
-                with translate_write_errors(self._failed_path):
-                    self._failed_stream = open_to_append(self._failed_path)
-                stack.enter_context(self._failed_stream)
+        if is_stream(self._failed_path):  # opened only once, because closing a pipe ends its reader
+            with translate_write_errors(self._failed_path):
+                self._failed_stream = open_to_append(self._failed_path)
+
+        try:
             return self._run(write, on_progress)
+        finally:
+            if self._failed_stream:
+                with suppress(OSError):  # each write was flushed, so its error has been raised already
+                    self._failed_stream.close()
 
     def _has_failed_file(self) -> bool:
         path = self._failed_path
@@ -298,7 +257,7 @@ class Importer:
         """Yield the entries that were not imported before."""
         batch: Batch[Record] = []
         chars = 0
-        for record in islice(read_records(self._source.text), self._resume_offset, None):
+        for record in islice(settle_format(read_records(self._source)), self._resume_offset, None):
             if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
                 yield batch
                 batch = []
@@ -320,16 +279,19 @@ class Importer:
         if record.problem:
             return record, RequestError(record.problem)
 
+        now_s = self._now_s()
         try:
-            item = parse_item(record.text, self._options.media_type)
+            item = parse_item(record.text, self._options.media_type, now_s)
         except RequestError as error:
-            return record, error
+            return record, without_frames(error)
 
+        if item is None:
+            return record, "folder"
         if self._options.keep_versions and not item.version:
             return record, RequestError("the entry has no version, which --keep-versions needs")
-        if item.expires_at and item.expires_at.timestamp() <= self._now_s():
+        if item.expires_at and item.expires_at.timestamp() <= now_s:
             return record, "expired"
-        return record, msgspec.structs.replace(item, key=record.prefix + item.key)
+        return record, msgspec.structs.replace(item, key=record.prefix + item.key) if record.prefix else item
 
     def _keep_failed(self, lines: bytes) -> None:
         with translate_write_errors(self._failed_path), ExitStack() as stack:
@@ -346,7 +308,13 @@ class Importer:
             fsync_path(self._failed_path)  # before the progress says that these entries are done
             failed_bytes = self._failed_path.stat().st_size
 
-        progress = Progress(file=self._file_id, options=self._options, summary=self.summary, failed_bytes=failed_bytes)
+        progress = Progress(
+            file=self._file_id,
+            options=self._options,
+            summary=self.summary,
+            failed_bytes=failed_bytes,
+            store=self._store,
+        )
         replace_file(self._progress_path, msgspec.json.encode(progress))
 
     def _load_progress(self, path: Path) -> Progress | None:
@@ -358,6 +326,7 @@ class Importer:
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise SettingsError(f"cannot read the progress in {path}: {error}. Start again without --resume") from None
 
+        self._store.check_same(progress.store, path)
         if (progress.file, progress.options) != (self._file_id, self._options):
             raise SettingsError(
                 f"{path} is the progress of an import with other options, or the file has changed since. Use the same"
@@ -381,7 +350,8 @@ def _read_until_valid(batches: Iterator[Batch[Record]]) -> list[Batch[Record]]:
     if not first_batches:
         return []
     _, first_error = first_batches[0][0]
-    raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
+    advice = f". {_FORMS}" if isinstance(first_error, NoEntryError) else ""
+    raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}{advice}")
 
 
 class FailedEntry(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -16,8 +16,9 @@ from typing import Any, Final
 import msgspec
 
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem
-from kvcore.cli.transfer.importer import Batch, Result
+from kvcore.cli.transfer.importer import Batch
 from kvcore.cli.transfer.redis_connection import RedisConnection, ReplyError
+from kvcore.cli.transfer.writer import Result
 from kvcore.errors import RequestError, SettingsError, unwrap
 from kvcore.model import JSON, to_datetime
 from kvcore.wire.validation.entries import check_expiry, detect_media_type
@@ -235,7 +236,9 @@ class RedisReader:
             return RequestError("the name of a key must be UTF-8")
         except RequestError as error:
             return error
-        return ImportItem(key, data, media_type, expires_at=to_datetime(expires_at_ms))
+
+        has_ttl = expires_at_ms is not None and self._expiry_command == "PTTL"
+        return ImportItem(key, data, media_type, expires_at=to_datetime(expires_at_ms), has_ttl=has_ttl)
 
     def _convert_string(self, value: bytes) -> tuple[bytes, str]:
         """Return the value to store and its media type. JSON is never encoded again, so numbers keep all digits."""

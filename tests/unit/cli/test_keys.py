@@ -546,11 +546,10 @@ def test_batch_names_an_invalid_line(node: FakeNode, line: bytes) -> None:
     assert "line 2" in result.stderr
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_batch_reads_what_powershell_writes(node: FakeNode, encoding: str) -> None:
-    """Its files are in UTF-16, or begin with a byte order mark."""
+def test_batch_reads_what_notepad_writes(node: FakeNode) -> None:
+    """Its files begin with a byte order mark."""
     node.respond_with(data_response([stored_result("é")]))
-    result = kvctl("batch", "-", stdin='{"op":"delete","key":"é"}\r\n'.encode(encoding))
+    result = kvctl("batch", "-", stdin='{"op":"delete","key":"é"}\r\n'.encode("utf-8-sig"))
     assert result.exit_code == 0, result.output
     assert json.loads(node.last_request.content)["operations"][0]["key"] == "é"
 

@@ -32,6 +32,9 @@ class BatchItem(msgspec.Struct):
     """An operation of a batch, or an entry to be restored."""
 
     key: str
+    op: str = "put"
+    if_match: str | None = None
+    if_none_match: str | None = None
     value: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     value_base64: bytes | None = None
     media_type: str = JSON
@@ -44,6 +47,7 @@ class Batch(msgspec.Struct):
 
     operations: list[BatchItem] = []
     entries: list[BatchItem] = []
+    atomic: bool = False
 
 
 class MemoryNode:
@@ -119,12 +123,35 @@ class MemoryNode:
         items = batch.operations or batch.entries
         if {item.key for item in items} & self.invalid_keys:
             return problem(400, "invalid-json")
-        return httpx.Response(200, json={"data": [self._result(item) for item in items]})
+
+        if batch.atomic and {item.key for item in items} & self.forbidden_keys:
+            return problem(403, "forbidden")
+        failures = [
+            {"index": index, "key": item.key, "version": self._get_version(item.key)}
+            for index, item in enumerate(items)
+            if batch.atomic and not self._meets_condition(item)
+        ]
+        if failures:
+            return problem(412, "condition-failed", operations=failures)
+        return httpx.Response(200, content=msgspec.json.encode({"data": [self._result(item) for item in items]}))
+
+    def _get_version(self, key: str) -> str | None:
+        return self.entries[key].version if key in self.entries else None
+
+    def _meets_condition(self, item: BatchItem) -> bool:
+        version = self._get_version(item.key)
+        return version is None if item.if_none_match else item.if_match in (None, version)
 
     def _result(self, item: BatchItem) -> dict[str, Any]:
         if item.key in self.forbidden_keys:
             return failed_result(item.key, 403, "forbidden")
         entry = self.entries.get(item.key)
+        if item.op == "get":
+            if entry is None:
+                return failed_result(item.key, 404, "key-not-found")
+            return {"status": 200} | {name: member for name, member in self._line(item.key).items() if name != "size"}
+        if not self._meets_condition(item):
+            return failed_result(item.key, 412, "condition-failed")
         if item.version is not None and entry is not None and entry.version > item.version:
             return stored_result(item.key, entry.version) | {"detail": "newer"}
         restored = {} if item.version is None else {"version": item.version}

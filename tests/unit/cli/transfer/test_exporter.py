@@ -15,7 +15,9 @@ import pytest
 from kvcore.cli.transfer.entries import parse_item
 from kvcore.cli.transfer.exporter import export, export_file
 from kvcore.cli.transfer.reader import Source
+from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.errors import SettingsError
+from kvcore.system.environment import LOCAL_URL
 from tests.support.fake_node import VERSION, FakeNode, connect_kvctl, data_response
 from tests.support.fixtures import require_tool
 from tests.support.kvctl import kvctl
@@ -36,7 +38,7 @@ def node() -> MemoryNode:
 def export_to(path: Path, node: MemoryNode, prefix: str = "k/", *, resume: bool = False) -> None:
     """Export into a file."""
     with make_client(node) as client:
-        export_file(client, prefix, path, lambda summary: None, resume=resume)
+        export_file(client, prefix, path, lambda summary: None, resume=resume, store=StoreAddress(LOCAL_URL))
 
 
 def export_bytes(node: MemoryNode | FakeNode, prefix: str = "") -> bytes:
@@ -49,7 +51,7 @@ def export_bytes(node: MemoryNode | FakeNode, prefix: str = "") -> bytes:
 
 def test_every_key_with_the_prefix_is_exported_once(node: MemoryNode) -> None:
     """They are in order, over all pages."""
-    assert [parse_item(line.decode()).key for line in export_bytes(node, "k/").splitlines()] == KEYS
+    assert [item.key for line in export_bytes(node, "k/").splitlines() if (item := parse_item(line.decode()))] == KEYS
 
 
 @pytest.mark.parametrize(("name", "command"), [("out.jsonl", "cat"), ("out.gz", "gzip -dc"), ("out.zst", "zstd -dc")])
@@ -100,7 +102,7 @@ def test_a_second_export_to_a_file_is_refused(
             export_to(link, node, resume=resume)
 
     with make_client(node) as client:
-        export_file(client, "k/", path, try_second)
+        export_file(client, "k/", path, try_second, store=StoreAddress())
 
     assert path.read_bytes() == export_bytes(node, "k/")
     assert set(tmp_path.iterdir()) == {path, link}
@@ -116,7 +118,7 @@ def test_only_the_lock_file_is_readable_for_other_users(node: MemoryNode, tmp_pa
     umask = os.umask(0o077)
     try:
         with make_client(node) as client:
-            export_file(client, "k/", tmp_path / "out", record_modes)
+            export_file(client, "k/", tmp_path / "out", record_modes, store=StoreAddress())
     finally:
         assert os.umask(umask) == 0o077
 
@@ -236,7 +238,7 @@ def test_white_space_around_json_is_kept(node: MemoryNode) -> None:
     node.on_request = lambda request: (
         node.entries.pop("k/00002") if request.url.params.get("key") == "k/00002" else None
     )
-    items = [parse_item(line.decode()) for line in export_bytes(node, "k/0000").splitlines()]
+    items = [item for line in export_bytes(node, "k/0000").splitlines() if (item := parse_item(line.decode()))]
     assert [item.key for item in items] == [key for key in KEYS[:10] if key != "k/00002"]
     assert items[1].value == b" 1\n"
 

@@ -10,12 +10,13 @@ import re
 import tracemalloc
 from collections.abc import Callable
 from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 
 from kvcore.cli.transfer import reader
 from kvcore.cli.transfer.entries import ImportItem, encode_line, parse_item
-from kvcore.cli.transfer.reader import Record, open_text, read_records, zstd
+from kvcore.cli.transfer.reader import Record, Source, read_records, zstd
 from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON
@@ -26,13 +27,14 @@ Compress = Callable[[bytes], bytes]
 
 def records(data: bytes) -> list[Record]:
     """Return the records of a file."""
-    return list(read_records(open_text(io.BytesIO(data))))
+    with mock.patch("sys.stdin", io.TextIOWrapper(io.BytesIO(data))), Source("-") as source:
+        return list(read_records(source))
 
 
 def read_values(data: bytes) -> dict[str, bytes]:
     """Return the keys and values of a file."""
     items = [parse_item(record.text) for record in records(data) if not record.problem]
-    return {item.key: item.value for item in items}
+    return {item.key: item.value for item in items if item}
 
 
 def compress_zstd(data: bytes) -> bytes:
@@ -59,7 +61,7 @@ def test_a_damaged_file_is_noticed(compress: Compress) -> None:
 @pytest.mark.slow
 def test_a_small_file_cannot_fill_the_memory(compress: Compress, monkeypatch: pytest.MonkeyPatch) -> None:
     """A hostile file of some kilobytes may decompress to gigabytes, so a line is never read as a whole."""
-    monkeypatch.setattr(reader, "MAX_RECORD_CHARS", 1 << 20)
+    monkeypatch.setattr(reader, "MIN_RECORD_CHARS", 1 << 20)
     data = compress(b"x" * (64 << 20) + b"\n{}")
     tracemalloc.start()
     actual = records(data)
@@ -73,7 +75,7 @@ LINES = b'{"key":"a","value":1}\n\n {"key":"b","value":"[\\"{"}\r\n{"key":"c","v
 ETCD = (  # of etcdctl 3.5
     b'{"header":{"cluster_id":15118495548433857066,"member_id":13668033151171901709,"revision":6,"raft_term":2},"kvs":['
     b'{"key":"YQ==","create_revision":4,"mod_revision":4,"version":1},'
-    b'{"key":"Yg==","create_revision":2,"mod_revision":2,"version":1,"value":"dGV4dA==","lease":4111120778818438410}],'
+    b'{"key":"Yg==","create_revision":2,"mod_revision":2,"version":1,"value":"dGV4dA=="}],'
     b'"count":2}\n'
 )
 GATEWAY = re.sub(rb":([0-9]+)", rb':"\1"', ETCD)
@@ -100,15 +102,14 @@ LONG = b'{"key":"a","value":"' + b"x" * 900 + b'"}'
         json.dumps(ENTRIES, indent=2).encode(),
         "\n".join(json.dumps(entry, indent=2) for entry in ENTRIES).encode(),
         codecs.BOM_UTF8 + KVCORE_EXPORT.encode(),
-        ("\ufeff" + KVCORE_EXPORT.replace("\n", "\r\n")).encode("utf-16-le"),
-        KVCORE_EXPORT.encode("utf-16-be"),
+        KVCORE_EXPORT.replace("\n", "\r").encode(),
         KVCORE_EXPORT.rstrip().encode(),
         KVCORE_EXPORT.replace("\n", "\r\n").encode() + b"\r\n \r\n",
     ],
-    ids=["lines", "jq -s", "jq -s, indented", "jq", "mark", "PowerShell", "UTF-16", "no last line end", "blank lines"],
+    ids=["lines", "jq -s", "jq -s, indented", "jq", "mark", "CR", "no last line end", "blank lines"],
 )
 def test_an_edited_export_has_the_same_values(data: bytes) -> None:
-    """Editors and programs change the layout and the encoding of an export, and neither is part of a value."""
+    """Editors and programs change the layout of an export, which is no part of a value."""
     assert read_values(data) == {"a": b'"text"', "\u00e9 ]}": b'{"n":[1,{"{":"]"}]}', "bytes": b"\x00\xff"}
 
 
@@ -157,9 +158,10 @@ def test_an_array_that_ends_early_has_a_problem(data: bytes) -> None:
         (b'{"header":{"revision":1}}\n', []),
         (b"[]\n", []),
         (CONSUL + CONSUL, [False, False, True]),
-        (LINES.decode().encode("utf-16")[:-1], [False, False, True]),
+        (LINES.decode().encode("utf-16"), [True]),
         (LINES[:22] + LONG + b"\n" + LINES[:22] + LONG, [False, True, False, True]),
-        (b"[" + LINES[:21] + b"," + LONG, [False, True]),
+        (b"[" + LINES[:21] + b"," + LONG, [False, True, True]),
+        (b"[" + LONG + b"," + LINES[:21] + b"]", [True, False]),
         (b"[" + LINES[:21] + b",nonsense]", [False, True]),
     ],
 )
@@ -167,7 +169,7 @@ def test_everything_that_is_not_read_is_a_problem(
     monkeypatch: pytest.MonkeyPatch, data: bytes, problems: list[bool]
 ) -> None:
     """This includes data after an array, and records that are too long."""
-    monkeypatch.setattr(reader, "MAX_RECORD_CHARS", 400)
+    monkeypatch.setattr(reader, "MIN_RECORD_CHARS", 400)
     monkeypatch.setattr(reader, "_CHUNK_CHARS", 200)
     assert [bool(record.problem) for record in records(data)] == problems
 

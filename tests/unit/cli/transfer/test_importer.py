@@ -16,11 +16,13 @@ import msgspec
 import pytest
 
 from kvcore.backends.authenticator import UNRESTRICTED, Grant, Scope
-from kvcore.cli.transfer import importer, request_size
+from kvcore.cli.transfer import request_size, writer
 from kvcore.cli.transfer.dry_run import DryRunWriter
 from kvcore.cli.transfer.entries import ImportItem
-from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
+from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary
 from kvcore.cli.transfer.reader import Source
+from kvcore.cli.transfer.store_address import StoreAddress
+from kvcore.cli.transfer.writer import ItemWriter
 from kvcore.client import Limits
 from kvcore.errors import ForbiddenError, RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
@@ -60,8 +62,19 @@ class ImportRunner:
             self.path.write_bytes(data)
         import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
         with Source(str(self.path)) as source, make_client(self._node) as client:
-            job = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
-            summary = job.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
+            job = Importer(
+                source,
+                import_options,
+                self.failed,
+                self.progress,
+                store=StoreAddress(),
+                resume=resume,
+                now_s=NOW.timestamp,
+            )
+            summary = job.run(
+                ItemWriter(client, keep_versions=import_options.keep_versions, overwrite=import_options.overwrite),
+                on_progress,
+            )
         self.first_reason = job.first_reason
         return summary
 
@@ -94,7 +107,8 @@ def test_values_are_written_unchanged(node: MemoryNode, run: ImportRunner) -> No
     summary = run(
         b'{"key":"a","value":{"n":1.0}}\n'
         b'{"key":"b","value_base64":"IDEg","media_type":"application/json"}\n'
-        b'{"key":"c","value_base64":"AP8=","media_type":"image/png"}\n'
+        b'{"key":"c","value_base64":"AP8=","media_type":"image/png"}\n',
+        overwrite=True,
     )
     assert {key: (value.data, value.media_type) for key, value in node.entries.items()} == {
         "a": (b'{"n":1.0}', JSON),
@@ -229,15 +243,15 @@ def test_a_key_expires_when_it_would_have(node: MemoryNode, run: ImportRunner) -
 
 def test_other_members_are_dropped_and_counted(node: MemoryNode, run: ImportRunner) -> None:
     """This includes members whose names mean something in the exports of kvctl, etcd or Consul."""
-    data = b'{"header":{},"key":"a","value":1.10}\n' + line("b", ttl=5, version=3) + line("c", ttl=5, flags=0)
+    data = b'{"header":{},"key":"a","value":1.10}\n' + line("b", id=5, version=3) + line("c", id=5, flags=0)
     assert run(data).dropped == {
         "members 'header'": 1,
-        "members 'ttl'": 2,
+        "members 'id'": 2,
         "members 'version'": 1,
         "members 'flags'": 1,
     }
     assert {key: value.data for key, value in node.entries.items()} == {"a": b"1.10", "b": b"1", "c": b"1"}
-    assert run(line("a", **dict.fromkeys("abcdefghijklm"))).dropped["other members"] == 3
+    assert run(line("d", **dict.fromkeys("abcdefghijklm"))).dropped["other members"] == 3
 
 
 def test_an_object_with_flags_is_not_always_from_consul(node: MemoryNode, run: ImportRunner) -> None:
@@ -272,11 +286,11 @@ def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: Impor
     assert {key: value.data for key, value in node.entries.items()} == {"consul/a": b"1", "consul/b": b""}
     run.failed.unlink()
     revisions = b'"create_revision":1,"mod_revision":1,"version":1'
-    etcd = b'{"header":{},"kvs":[{"key":"/w==",%s},{"key":"ZQ==",%s,"lease":5,"value":"MQ=="}]}' % (
+    etcd = b'{"header":{},"kvs":[{"key":"/w==",%s},{"key":"ZQ==",%s,"lease":0,"value":"MQ=="}]}' % (
         revisions,
         revisions,
     )
-    assert run(etcd, media_type=JSON).dropped == {"leases": 1}
+    assert run(etcd, media_type=JSON).dropped == {}
     assert node.entries["e"].data == b"1"
     assert node.entries["e"].media_type == JSON
     assert run.failures() == [1]  # its key is not UTF-8
@@ -340,7 +354,7 @@ def test_a_dry_run_blames_entries_only_if_the_token_may_write_some_key(
 def largest_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send each batch in one request, however slow this machine is."""
     size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20)
-    monkeypatch.setattr(importer, "create_request_size", lambda: size)
+    monkeypatch.setattr(writer, "create_request_size", lambda: size)
 
 
 @pytest.mark.parametrize(("seconds_per_mib", "largest_kib"), [(0.01, 1024), (4.0, 256)])
@@ -367,7 +381,7 @@ def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: Im
     assert node.requests.count("/batch") == 3
     barrier = Barrier(2, timeout=60)
     node.on_request = lambda request: barrier.wait()
-    assert run(b"".join(line(f"k{number}", value="x" * 500_000) for number in range(8))).written == 8
+    assert run(b"".join(line(f"large{number}", value="x" * 500_000) for number in range(8))).written == 8
     assert node.requests.count("/batch") == 5
 
 

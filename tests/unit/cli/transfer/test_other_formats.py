@@ -1,0 +1,199 @@
+"""Files of other programs: an import stores what the source meant, or refuses."""
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import Result
+
+from tests.support.fake_node import connect_kvctl
+from tests.support.kvctl import kvctl
+from tests.unit.cli.transfer.memory_node import MemoryNode
+
+ETCD_KEY = {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1}
+ETCD = {"header": {"revision": 2}, "kvs": [ETCD_KEY | {"value": "dGVh"}], "count": 1}
+CONSUL = [{"key": "a", "flags": 0, "value": "dGVh"}]
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MemoryNode:
+    """Return a node that serves kvctl."""
+    node = MemoryNode()
+    connect_kvctl(monkeypatch, node)
+    monkeypatch.chdir(tmp_path)
+    return node
+
+
+def run(document: object, *options: str) -> Result:
+    """Import a JSON document."""
+    return kvctl("import", "-", *options, stdin=json.dumps(document).encode())
+
+
+def get_values(node: MemoryNode) -> dict[str, bytes]:
+    """Return what the node has."""
+    return {key: value.data for key, value in node.entries.items()}
+
+
+@pytest.mark.parametrize("name", ["ttl", "expiration_ttl", "expiration"])
+@pytest.mark.parametrize("entry", [{"key": "a", "value": 1}, ETCD["kvs"][0]], ids=["plain", "etcd"])  # type: ignore[index]  # a list
+def test_a_lifetime_is_applied(node: MemoryNode, entry: dict[str, Any], name: str) -> None:
+    """Two names are durations, and one is a time."""
+    started_at = int(time.time())
+    assert run([entry | {name: started_at + 600 if name == "expiration" else 600}]).exit_code == 0
+
+    expires_at = node.entries["a"].expires_at
+    assert expires_at is not None
+    assert started_at + 600 <= expires_at.timestamp() <= time.time() + 600
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"ttl": 0},
+        {"ttl": -2},
+        {"ttl": "1h"},
+        {"ttl": True},
+        {"ttl": 1_900_000_000},
+        {"ttl": 60, "expires_at": "2060-01-01T00:00:00Z"},
+        {"expiration": 3600},
+        {"expiration": 1_900_000_000_000},
+        *({name: 60} for name in ("TTL", "ttlMs", "pttl", "ttl_seconds", "expiresAt", "expiry", "max-age", "exp")),
+        {"base64": "yes"},
+        {"encoding": "base64"},
+        {"isBase64Encoded": True},
+        {"compressed": True},
+        {"contentType": "text/html"},
+        {"deleted": True},
+        {"if_none_match": "*"},
+    ],
+    ids=str,
+)
+def test_a_member_that_matters_is_never_dropped(node: MemoryNode, members: dict[str, Any]) -> None:
+    """The entry fails alone, and the reason names the member."""
+    result = run([{"key": "a", "value": "dGVh"} | members, {"key": "b", "value": 1}])
+
+    assert result.exit_code == 1
+    assert repr(next(iter(members))) in result.stderr
+    assert list(node.entries) == ["b"]
+
+
+def test_members_without_an_effect_are_dropped(node: MemoryNode) -> None:
+    """They are unset, or only resemble a name that matters."""
+    unset = {"ttl": -1, "expiration": None, "base64": False, "deleted": False, "encoding": "UTF-8"}
+    assert (
+        run([{"key": "a", "value": "dGVh", "metadata": {"ttl": 1}, "settled": 1, "title": "x"} | unset]).exit_code == 0
+    )
+    assert get_values(node) == {"a": b'"dGVh"'}
+    assert node.entries["a"].expires_at is None
+
+
+def test_cloudflare_marks_its_binary_values(node: MemoryNode) -> None:
+    """They get the media type of the option."""
+    assert run([{"key": "a", "value": "dGVh", "base64": True}], "--media-type", "text/plain").exit_code == 0
+    assert get_values(node) == {"a": b"tea"}
+    assert node.entries["a"].media_type == "text/plain"
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_an_entry_without_flags_is_decoded_like_its_neighbours(node: MemoryNode, position: int) -> None:
+    """That also holds if it fails, and is imported later from the file of failed entries."""
+    entries = [*CONSUL]
+    entries.insert(position, {"key": "port", "value": "ODA4MA=="})
+    node.forbidden_keys = {"port"}
+    assert run(entries).exit_code == 1
+
+    node.forbidden_keys = set()
+    assert kvctl("import", "stdin.failed.jsonl").exit_code == 0
+    assert get_values(node) == {"a": b"tea", "port": b"8080"}
+
+
+@pytest.mark.parametrize("others", [2, 1200])
+def test_a_lone_entry_with_flags_is_not_guessed_at(node: MemoryNode, others: int) -> None:
+    """Its value may be text that happens to be valid base64."""
+    result = run([{"key": f"k{number}", "value": "text"} for number in range(others)] + CONSUL)
+
+    assert result.exit_code == 1
+    assert "'flags'" in result.stderr
+    assert set(get_values(node).values()) <= {b'"text"'}
+
+
+def test_the_folders_of_consul_are_skipped_and_counted(node: MemoryNode) -> None:
+    """A key that ends with a slash and has a value is no folder."""
+    entries = [{"key": "a/", "flags": 0, "value": ""}, {"key": "b/", "flags": 0, "value": "MQ=="}]
+    result = run(entries, "--media-type", "application/json")
+
+    assert result.exit_code == 0
+    assert "1 folders skipped" in result.stdout
+    assert get_values(node) == {"b/": b"1"}
+
+
+@pytest.mark.parametrize("order", ["count header kvs", "kvs header count", "header count kvs"])
+@pytest.mark.parametrize("indent", [None, 2])
+def test_the_members_of_etcd_may_have_any_order(node: MemoryNode, order: str, indent: int | None) -> None:
+    """A formatter may have sorted them."""
+    text = json.dumps({name: ETCD[name] for name in order.split()}, indent=indent)
+    assert kvctl("import", "-", stdin=text.encode()).exit_code == 0
+    assert get_values(node) == {"a": b"tea"}
+
+
+@pytest.mark.parametrize(
+    ("document", "cause"),
+    [
+        (ETCD | {"kvs": [ETCD_KEY]}, "--keys-only"),
+        (ETCD | {"kvs": [ETCD_KEY | {"value": "dGVh", "lease": 7}]}, "'lease'"),
+        ({"more": True, "kvs": [], "header": {}}, "--limit"),
+        ([{"Key": "a", "Flags": 0, "Value": "dGVh", "Session": "adf4238a"}], "'Session'"),
+        ({"op": "check", "key": "a", "value": 1}, "kvctl batch"),
+        ({"op": "delete", "key": "a"}, "kvctl batch"),
+        ({"name": "Tea Room"}, "jq to_entries"),
+        ({"count": 3}, "jq to_entries"),
+        (["a", "b"], "JSON array of objects"),
+    ],
+)
+def test_a_refusal_names_its_cause(node: MemoryNode, document: object, cause: str) -> None:
+    """Nothing is written."""
+    result = run(document, "--overwrite")
+
+    assert result.exit_code == 1
+    assert cause in result.stderr
+    assert node.entries == {}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize(
+    ("command", "text"), [("import", '[{"key":"é","value":1}]'), ("batch", '{"op":"get","key":"é"}')]
+)
+def test_another_encoding_gets_one_message(node: MemoryNode, command: str, text: str, encoding: str) -> None:
+    """It says what to do."""
+    result = kvctl(command, "-", stdin=f"{text}\r\n".encode(encoding))
+
+    assert result.exit_code == 1
+    assert "save the file as UTF-8" in result.stderr
+    assert "/batch" not in node.requests
+
+
+def test_batch_takes_json_with_its_media_type(node: MemoryNode) -> None:
+    """So does POST /batch. Another media type needs `value_base64`."""
+    line = '{"op": "put", "key": "a", "value": 1, "media_type": "%s"}'
+    assert "value_base64" in kvctl("batch", "-", stdin=(line % "text/plain").encode()).stderr
+    assert kvctl("batch", "-", stdin=(line % "application/json").encode()).exit_code == 0
+    assert get_values(node) == {"a": b"1"}
+
+
+@pytest.mark.usefixtures("node")
+@pytest.mark.parametrize(
+    "text", ['{\n  "op": "get",\n  "key": "a"\n}', '[{"op": "get", "key": "a"}]', '{"operations": []}']
+)
+def test_batch_names_the_form_that_it_needs(text: str) -> None:
+    """The file is indented, an array, or the body of POST /batch."""
+    assert "one line of its own" in kvctl("batch", "-", stdin=text.encode()).stderr
+
+
+@pytest.mark.linux
+@pytest.mark.usefixtures("node")
+def test_a_full_stream_of_failed_entries_gets_a_message() -> None:
+    """Closing the stream fails a second time."""
+    result = run([{"key": "a", "value": 1}, {"key": "b"}], "--failed", "/dev/full")
+    assert "cannot write /dev/full" in result.stderr
