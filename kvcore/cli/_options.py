@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from kvcore.client import Written
 
 
-_DURATION: Final = re.compile(r"(?:(\d{1,11})d)?(?:(\d{1,11})h)?(?:(\d{1,11})m)?(?:(\d{1,11})s)?", re.ASCII)
-_UNITS_S: Final = (86400, 3600, 60, 1)
+_UNITS_S: Final = {"w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1}
+_DURATION: Final = re.compile("".join(rf"(?:(\d{{1,11}}) *{unit} *)?" for unit in _UNITS_S), re.ASCII | re.IGNORECASE)
+_MONTHS_OR_MINUTES: Final = re.compile(r"\d+ *M *")
 
 
 def read_key(argument: str) -> str:
@@ -43,12 +44,16 @@ def prefix_flag(text: str) -> Any:
 
 
 def parse_duration(text: str) -> int | None:
-    """Return the seconds of a duration such as 90d, 1h30m, 45s or 45, or None if it is not a positive duration."""
+    """Return the seconds of a duration such as 2w, 1h30m, 45s or 45, or None if it is not a positive duration.
+
+    The case of a unit does not matter. But "6M" is refused, because a key that was meant to live for six months would
+    be deleted after six minutes.
+    """
     match = _DURATION.fullmatch(f"{text}s" if text.isdecimal() else text)
-    if match is None:
+    if match is None or _MONTHS_OR_MINUTES.fullmatch(text):
         return None
 
-    seconds = sum(int(number) * unit_s for number, unit_s in zip(match.groups("0"), _UNITS_S, strict=True))
+    seconds = sum(int(number) * unit_s for number, unit_s in zip(match.groups("0"), _UNITS_S.values(), strict=True))
     return seconds or None
 
 
@@ -95,7 +100,9 @@ def parse_ttl(text: str | int) -> int:
     """Return the seconds of a time to live. The argument is an int if Typer passes the option's default."""
     seconds = parse_duration(str(text))
     if seconds is None:
-        raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 1h30m or 90d")
+        raise typer.BadParameter(
+            f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 15m (minutes), 1h30m or 2w"
+        )
     return seconds
 
 

@@ -6,6 +6,7 @@ import shlex
 
 import pytest
 
+from kvcore.cli._options import parse_duration
 from kvcore.system.environment import complete_url
 from tests.support.fake_node import VERSION, FakeNode, data_response, describe_request, problem, value_response
 from tests.support.kvctl import kvctl
@@ -90,7 +91,10 @@ def test_a_merge_with_if_match_creates_no_key(node: FakeNode) -> None:
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("7", 7), ("45s", 45), ("30m", 1800), ("1h", 3600), ("90d", 7_776_000), ("1h30m", 5400), ("1d0h2s", 86_402)],
+    [
+        *[("7", 7), ("45s", 45), ("30m", 1800), ("1h", 3600), ("90d", 7_776_000), ("1h30m", 5400), ("1d0h2s", 86_402)],
+        *[("1H", 3600), ("1w", 604_800), ("2W1D", 1_296_000), ("1H30M", 5400)],
+    ],
 )
 @pytest.mark.parametrize("line", ["put k v --ttl {}", "expire k {}", "lock k --ttl {} -- true"])
 def test_a_duration_is_sent_in_seconds(node: FakeNode, line: str, text: str, seconds: int) -> None:
@@ -145,7 +149,7 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "put k --file - --text-value",
         "put k 1 --json-value --text-value",
         "del a b --idempotency-key i",
-        *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "1w", "1h30", "30m1h", "1h1h", "0h0m")),
+        *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "6M", "1y", "1h30", "30m1h", "1h1h", "0h0m")),
         f"revert k {VERSION} --if-match * --if-none-match",
         "undo --dry-run",
         "erase-history -y",
@@ -216,3 +220,8 @@ def test_an_export_of_no_keys_says_so(node: FakeNode, prefix: str, exit_code: in
     result = kvctl("export", prefix)
     assert result.exit_code == exit_code
     assert "no key begins with" in result.stderr
+
+
+def test_a_duration_may_have_spaces() -> None:
+    """The console takes the same texts."""
+    assert parse_duration("1 h 30 m") == 5400
