@@ -39,6 +39,7 @@ READS = ("cached read", "read", "listing")
 READS_ONLY = "writes are refused by the store, although it serves reads"
 
 CLAIMS: Final[dict[str, dict[str, str]]] = {
+    "Reads and writes still work.": dict.fromkeys((*READS, "plain write", "conditional write"), WORKS),
     "Reads still work.": dict.fromkeys(READS, WORKS),
     "Reads still work, but without the cache they are slower.": dict.fromkeys(READS, WORKS),
     "Cached keys can still be read.": {"cached read": WORKS},

@@ -5,8 +5,7 @@ stored tokens cannot be read, and all workers are unhealthy. The summary says on
 and the errors of the drivers are in the `detail` of each tier and process.
 
 Conclusions come only from fields, such as `Report.faults`. The sentences of other processes are shown, and merged if
-they are equal. Nodes of 0.3 still recognize the sentences below, so do not reword them while such nodes can run beside
-this release.
+they are equal.
 """
 
 from __future__ import annotations
@@ -152,7 +151,9 @@ def _describe_status(reports: Sequence[Report]) -> str:
 # --- what still works; the source is "When a server is down" in docs/understand/guarantees.md -------------------------
 
 
-def describe_cluster_impact(health: Health, reports: Sequence[Report], *, has_no_consumer: bool) -> str:
+def describe_cluster_impact(
+    health: Health, reports: Sequence[Report], tiers: Mapping[str, ClusterTier], *, has_no_consumer: bool
+) -> str:
     """Return what still works on the node with this `health`, or "" if other processes may differ.
 
     A report may be seconds old, so it can only be a reason to say nothing. A report without `faults` is such a reason.
@@ -163,7 +164,16 @@ def describe_cluster_impact(health: Health, reports: Sequence[Report], *, has_no
     if has_unknown_node or has_other_faults:
         return ""
 
+    if not faults and not has_no_consumer and health.status != "unhealthy" and _has_spare_for_loss(reports, tiers):
+        return "Reads and writes still work."
     return describe_impact(health, needs_worker=_needs_worker(reports, has_no_consumer=has_no_consumer))
+
+
+def _has_spare_for_loss(reports: Sequence[Report], tiers: Mapping[str, ClusterTier]) -> bool:
+    """Return True if a process or a server is lost, and each tier has a server that is not."""
+    are_down = [[server.status == "down" for server in tier.servers] for tier in tiers.values()]
+    has_loss = any(map(any, are_down)) or any(report.status == "gone" for report in reports)
+    return has_loss and not any(map(all, are_down))
 
 
 def describe_impact(health: Health, *, needs_worker: bool = False) -> str:

@@ -131,7 +131,7 @@ class ClusterView:
 
         impact = ""
         if isinstance(health, Health):
-            impact = describe_cluster_impact(health, reports, has_no_consumer=has_no_consumer)
+            impact = describe_cluster_impact(health, reports, tiers, has_no_consumer=has_no_consumer)
 
         return Cluster(
             status=cluster_status,

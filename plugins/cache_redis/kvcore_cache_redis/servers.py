@@ -17,11 +17,16 @@ _TIMEOUT_S: Final = 1.0
 
 
 class _Layout(NamedTuple):
-    """The servers that a Sentinel knows. Each failover increases the `epoch`."""
+    """The servers that a Sentinel knows. Each failover increases the `epoch`.
+
+    A Sentinel lists the former master as a replica, even if it is dead. So `replicas` has only those of the `others`
+    that have told the Sentinel since the last failover which master they follow.
+    """
 
     epoch: int
     master: Address
     others: frozenset[Address]
+    replicas: frozenset[Address] = frozenset()
 
 
 class ServerSurvey:
@@ -81,10 +86,12 @@ class ServerSurvey:
 
         known = [master, *(replicas if isinstance(replicas, list) else ())]  # an ACL may forbid listing the replicas
         others = frozenset(Address(server["ip"], server["port"]) for server in known)
-        problem = "a failover is in progress" if "failover_in_progress" in master["flags"] else ""
-        return _state(address, "sentinel", info, problem), _Layout(
-            master["config-epoch"], Address(*master_address), others
+        followers = frozenset(
+            Address(each["ip"], each["port"]) for each in known if each.get("master-host", "?") != "?"
         )
+        layout = _Layout(master["config-epoch"], Address(*master_address), others, followers)
+        problem = "a failover is in progress" if "failover_in_progress" in master["flags"] else ""
+        return _state(address, "sentinel", info, problem), layout
 
     async def _ask_server(self, address: Address, role: str) -> ServerState:
         if address not in self._clients:
@@ -94,7 +101,8 @@ class ServerSurvey:
             async with asyncio.timeout(_TIMEOUT_S):
                 info = await _read_info(self._clients[address])
         except DRIVER_ERRORS as error:
-            return _down(address, role, error)
+            is_role_known = role == "master" or (self._layout is not None and address in self._layout.replicas)
+            return _down(address, role if is_role_known else "server", error)
 
         problem = ""
         opposite_role = "slave" if role == "master" else "master"

@@ -27,8 +27,8 @@ def node(status: str = "healthy", *problems: str, role: str = "node") -> Report:
     return replace(report, faults=dict(FAULTS[problem] for problem in problems if problem in FAULTS))
 
 
-def old_node(status: str = "healthy", *problems: str) -> Report:
-    """Return the report of a node of 0.3, which has only sentences."""
+def node_without_faults(status: str = "healthy", *problems: str) -> Report:
+    """Return the report of a node that has only sentences, and no `faults`."""
     return replace(node(status, *problems), faults=None)
 
 
@@ -52,9 +52,13 @@ CASES: dict[str, tuple[list[Report], dict[str, ClusterTier], list[str]]] = {
         [STORE],
     ),
     "an outage at the start": ([node("starting", STORE)], {}, [STORE]),
-    "an outage with a process of 0.2": ([node("degraded", STORE), node("degraded")], {}, [STORE]),
-    "an outage with a process of 0.3": ([node("degraded", STORE), old_node("degraded", STORE)], {}, [STORE]),
-    "a sentence of 0.3": ([node(), old_node("degraded", STORE)], {}, [f"on the node a:1, {STORE}"]),
+    "an outage with a process that names no problem": ([node("degraded", STORE), node("degraded")], {}, [STORE]),
+    "an outage with a report without faults": (
+        [node("degraded", STORE), node_without_faults("degraded", STORE)],
+        {},
+        [STORE],
+    ),
+    "a sentence without a fault": ([node(), node_without_faults("degraded", STORE)], {}, [f"on the node a:1, {STORE}"]),
     "two faults": (
         [node("degraded", STORE), node("gone"), node("gone")],
         {"cache": tier("degraded", "degraded", "down", "up")},
@@ -67,12 +71,12 @@ CASES: dict[str, tuple[list[Report], dict[str, ClusterTier], list[str]]] = {
         ["the node a:1 cannot use the store"],
     ),
     "a problem of one process": ([node("degraded", "it is slow"), node()], {}, ["on the node a:1, it is slow"]),
-    "a broken process of 0.2": (
+    "a broken process that names no problem": (
         [node("unhealthy"), node("gone")],
         {},
         ["the node a:1 is gone", "the node a:1 is unhealthy"],
     ),
-    "only a process of 0.2": ([node("degraded"), node()], {}, ["the node a:1 is degraded"]),
+    "only a process that names no problem": ([node("degraded"), node()], {}, ["the node a:1 is degraded"]),
 }
 
 
@@ -118,7 +122,7 @@ def test_the_impact_says_what_still_works(problems: list[str], members: dict[str
     defaults: dict[str, Any] = {"components": components, "can_queue_writes": True, "default_ack": "accepted"}
     health = replace(WITHOUT_STORE, **defaults | members)  # without `problems`, because only fields may count
     reports = [node("degraded", *problems)]
-    assert expected in describe_cluster_impact(health, reports, has_no_consumer=NO_WORKER in problems)
+    assert expected in describe_cluster_impact(health, reports, {}, has_no_consumer=NO_WORKER in problems)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +131,7 @@ def test_the_impact_says_what_still_works(problems: list[str], members: dict[str
 )
 def test_the_impact_promises_nothing_that_a_second_fault_may_break(other: Report) -> None:
     """For example, no write can wait in a queue that the nodes cannot use."""
-    assert describe_cluster_impact(WITHOUT_STORE, [node("degraded", STORE), other], has_no_consumer=False) == ""
+    assert describe_cluster_impact(WITHOUT_STORE, [node("degraded", STORE), other], {}, has_no_consumer=False) == ""
 
 
 @pytest.mark.parametrize(
@@ -143,17 +147,37 @@ def test_the_impact_promises_no_writes_that_the_node_may_refuse(members: dict[st
     assert describe_impact(replace(WITHOUT_STORE, **members)) == ""
 
 
+@pytest.mark.parametrize(
+    ("reports", "cache", "expected"),
+    [
+        ([node()], tier("degraded", "down", "up"), "Reads and writes still work."),
+        ([node(), node("gone")], tier("up", "up"), "Reads and writes still work."),
+        ([node()], tier("up", "up"), ""),
+        ([node()], tier("degraded", "down"), ""),  # the health check has not noticed the outage yet
+        ([node(), node("degraded", CACHE)], tier("degraded", "down", "up"), ""),
+    ],
+)
+def test_the_impact_of_a_lost_server_is_that_all_works(
+    reports: list[Report], cache: ClusterTier, expected: str
+) -> None:
+    """That needs a server that has taken over, for every node."""
+    health = replace(WITHOUT_STORE, status="healthy", components={"store": UP, "cache": UP})
+    assert describe_cluster_impact(health, reports, {"cache": cache}, has_no_consumer=False) == expected
+
+
 def test_the_impact_concludes_nothing_from_sentences() -> None:
-    """A node of 0.3 reports no fields, so its faults are unknown."""
-    reports = [node("degraded", STORE), old_node("degraded", STORE)]
-    assert describe_cluster_impact(WITHOUT_STORE, reports, has_no_consumer=False) == ""
+    """The faults of a report without `faults` are unknown."""
+    reports = [node("degraded", STORE), node_without_faults("degraded", STORE)]
+    assert describe_cluster_impact(WITHOUT_STORE, reports, {}, has_no_consumer=False) == ""
 
 
 @pytest.mark.parametrize("status", ["starting", "unknown"])
 def test_the_impact_is_left_out_if_nodes_may_differ(status: str) -> None:
     """A node that is starting serves nothing, while the others may serve cached keys."""
     assert (
-        describe_cluster_impact(WITHOUT_STORE, [node("degraded", STORE), node(status, STORE)], has_no_consumer=False)
+        describe_cluster_impact(
+            WITHOUT_STORE, [node("degraded", STORE), node(status, STORE)], {}, has_no_consumer=False
+        )
         == ""
     )
 
@@ -161,4 +185,4 @@ def test_the_impact_is_left_out_if_nodes_may_differ(status: str) -> None:
 def test_the_impact_does_not_come_from_reports() -> None:
     """The outage that a report names may have ended."""
     health = replace(WITHOUT_STORE, status="healthy", components={"store": UP})
-    assert describe_cluster_impact(health, [node("degraded", STORE), node()], has_no_consumer=False) == ""
+    assert describe_cluster_impact(health, [node("degraded", STORE), node()], {}, has_no_consumer=False) == ""
