@@ -33,7 +33,6 @@ from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import (
     Backend,
-    BrokenPlugin,
     Channel,
     DeadLetter,
     Plugin,
@@ -68,7 +67,6 @@ __all__ = (
     "AsyncClient",
     "AsyncLock",
     "Backend",
-    "BrokenPlugin",
     "CacheStats",
     "Caller",
     "Change",

@@ -44,6 +44,14 @@ class Setting(msgspec.Struct, frozen=True):
     agreement: str = ""
 
 
+class NodeSettings(msgspec.Struct, frozen=True):
+    """The settings of a node, with its id and address. Behind a load balancer, any node can respond."""
+
+    settings: Sequence[Setting] = field(name="data")
+    node: str
+    address: str
+
+
 class Backend(msgspec.Struct, frozen=True):
     """A backend of a plugin. `kind` is cache, queue or store."""
 
@@ -74,10 +82,9 @@ class BrokenPlugin(msgspec.Struct, frozen=True):
 
 
 class Plugins(msgspec.Struct, frozen=True):
-    """The installed plugins. `broken` is empty from 0.5.0 on, because a node with a broken plugin does not start."""
+    """The installed plugins. A node with a broken plugin does not start."""
 
     loaded: Sequence[Plugin] = field(name="data")
-    broken: Sequence[BrokenPlugin]
 
 
 class Cleared(msgspec.Struct, frozen=True):

@@ -100,7 +100,9 @@ def test_a_cleared_cache_is_filled_again(client: httpx.Client, key: str) -> None
 @pytest.mark.one_process
 def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) -> None:
     """Each setting has its value and source, and each plugin its backends."""
-    settings = {item["setting"]: item for item in client.get("/admin/config").json()["data"]}
+    config = client.get("/admin/config").json()
+    assert config["node"] == client.get("/health").json()["node"]
+    settings = {item["setting"]: item for item in config["data"]}
     assert settings["profile"]["value"] == client.get("/health").json()["profile"]
     assert settings["http.port"]["value"] in (0, node.port)
     assert "flag" in settings["http.port"]["source"]
@@ -108,7 +110,6 @@ def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) ->
     plugins = client.get("/admin/plugins").json()
     backends = {backend["name"] for plugin in plugins["data"] for backend in plugin["backends"]}
     assert {"memory", "sqlite"} <= backends
-    assert plugins["broken"] == []
 
 
 @pytest.mark.slow

@@ -70,8 +70,8 @@ class NodeController(AdminController):
     """The settings and plugins of the node."""
 
     @endpoint("GET", "/admin/config", operation_id="getConfig", access="admin")
-    async def get_config(self, node: Node, plugins: PluginRegistry) -> Data[list[wire.Setting]]:
-        """Return all settings.
+    async def get_config(self, node: Node, plugins: PluginRegistry) -> wire.NodeSettings:
+        """Return all settings of this node.
 
         Each has its description, its value and where the value comes from. The values of secrets are hidden.
         """
@@ -81,12 +81,12 @@ class NodeController(AdminController):
             wire.Setting(path, value, sources.get(path, "default"), *descriptions.get(path, ("", "")))
             for path, value in node.resolved.flatten().items()
         ]
-        return Data(settings)
+        return wire.NodeSettings(settings, node.tag, node.reporter.address)
 
     @endpoint("GET", "/admin/plugins", operation_id="getPlugins", access="admin")
     async def get_plugins(self, plugins: PluginRegistry) -> wire.Plugins:
         """Return the installed plugins and their backends."""
-        return wire.Plugins(plugins.listing(), broken=[])
+        return wire.Plugins(plugins.listing())
 
 
 class ClusterController(AdminController):

@@ -96,7 +96,7 @@ class Reporter:
         self._has_worker = has_worker
         self._lacks_memory = lacks_memory
 
-        self._host = self._address = socket.gethostname()
+        self._host = self.address = socket.gethostname()
         self._scheme = "http"
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
@@ -107,7 +107,7 @@ class Reporter:
         """Set where the process listens."""
         self._scheme = scheme
         host = self._host if host in _ALL_INTERFACES else host
-        self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def is_reliable(self, kind: Kind) -> bool:
         """Return True if a tier has taken reports for so long that every running process has a recent one there."""
@@ -204,7 +204,7 @@ class Reporter:
             id=self.process_id,
             role=self._role,
             host=self._host,
-            address=self._address,
+            address=self.address,
             scheme=self._scheme,
             version=__version__,
             status=status,

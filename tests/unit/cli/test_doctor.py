@@ -21,7 +21,7 @@ from tests.support.kvctl import kvctl
 A, B, C = "http://a:8000", "http://b:8000", "http://c:8001"
 BACKENDS = {"cache": "redis", "queue": "rabbitmq", "store": "cockroach"}
 SHARED = [Backend(kind=kind, name=name, capabilities=["shared"]) for kind, name in BACKENDS.items()]
-PLUGINS = Plugins(loaded=[Plugin(name="all", distribution="all 1", hooks=[], backends=SHARED)], broken=[])
+PLUGINS = Plugins(loaded=[Plugin(name="all", distribution="all 1", hooks=[], backends=SHARED)])
 AGREEMENTS = {setting.path: setting.agreement for setting in describe(load_plugins())}
 NOT_FOUND = RequestError("there is nothing at this path")
 UNAVAILABLE = UnavailableError("no node responds")

@@ -29,17 +29,14 @@ ENTRY = EntryToRestore("a", b"1", JSON, VERSION)
 
 
 def test_settings_plugins_and_queue_are_read(node: FakeNode, client: Any) -> None:
-    """Plugins include broken ones; a count that the queue does not know is None."""
+    """A count that the queue does not know is None."""
     node.respond_with(data_response([{"setting": "cache.ttl_s", "value": 60.0, "source": "file kvcore.toml"}]))
     assert client.admin.config() == [Setting(setting="cache.ttl_s", value=60.0, source="file kvcore.toml")]
     backend = {"kind": "store", "name": "sqlite", "capabilities": ["durable"]}
     plugin = {"name": "store-sqlite", "distribution": "x 1", "backends": [backend], "hooks": ["kvcore_stores"]}
-    node.respond_with(
-        data_response([plugin], broken=[{"name": "mine", "distribution": "mine 1", "reason": "ImportError"}])
-    )
+    node.respond_with(data_response([plugin]))
     plugins = client.admin.plugins()
     assert plugins.loaded[0].backends[0].capabilities == ["durable"]
-    assert plugins.broken[0].reason == "ImportError"
     writes = {"waiting": 3, "unacked": None, "consumers": 1}
     node.respond_with(data_response({"channels": {"writes": writes}, "dead_letters": None}))
     assert client.admin.queue() == QueueStats(channels={"writes": Channel(waiting=3, consumers=1)})
