@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from datetime import datetime
+from email.utils import format_datetime
+from typing import Any, Final
 from urllib.parse import quote
 
 from playwright.sync_api import BrowserContext, ConsoleMessage, Locator, Page, Request, Response, Route, expect
@@ -14,6 +16,17 @@ from kvcore.client import Client
 from tests.support.installation import require_editor
 
 VIEWS: Final = ("keys", "deletions", "status", "tokens", "dead-letters", "settings")
+
+PHONE: Final[dict[str, Any]] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
+
+_SET_DATE_HEADER: Final = """date => new Promise(resolve => {
+    window.getHeader ??= Headers.prototype.get;
+    Headers.prototype.get = function (name) {
+        if (name !== "date") return getHeader.call(this, name);
+        resolve();
+        return date;
+    };
+})"""
 
 
 class Console:
@@ -91,9 +104,11 @@ class Console:
         self.dialog(name).get_by_role("button", name=name, exact=True).click()
 
     def enter_token(self, token: str) -> None:
-        """Enter a token in the dialog that asks for it."""
+        """Enter a token in the dialog that asks for it, and wait until the console accepts, refuses or asks."""
         self.dialog("Token").get_by_label("Token", exact=True).fill(token)
         self.press("Use token")
+        outcomes = "body:not(:has(#token-dialog[open])) > header, #token-alert, #confirm"
+        self.page.locator(outcomes).filter(visible=True).first.wait_for()
 
     def fill_new_token(self, name: str, prefixes: str) -> Locator:
         """Open the dialog for a new token, fill in what it requires, and return the dialog."""
@@ -161,6 +176,10 @@ class Console:
         """Return what the editor, or another part of the page, shows under a name, such as "Version"."""
         term = self.page.locator("dt").get_by_text(name, exact=True)
         return (parent or self.editor).locator("dl > div", has=term).locator("dd")
+
+    def set_node_time(self, time: datetime) -> None:
+        """Make each response say that it has this time, and wait until the page has read one."""
+        self.page.evaluate(_SET_DATE_HEADER, format_datetime(time, usegmt=True))
 
     @contextmanager
     def delay_responses(self, target: str) -> Iterator[None]:

@@ -6,6 +6,7 @@ import re
 import time
 from pathlib import Path
 
+import httpx
 import pytest
 from playwright.sync_api import Locator, expect
 
@@ -69,6 +70,18 @@ def test_the_address_may_end_with_two_slashes(open_console: ConsoleFactory, node
     console = open_console(node.url)
     console.page.goto(f"{node.url}//#settings")
     expect(console.page.get_by_role("main")).to_contain_text("cache.backend")
+
+
+@pytest.mark.slow
+def test_settings_name_their_node(open_console: ConsoleFactory, node: PoisonNode, tmp_path: Path) -> None:
+    """A load balancer has sent the request for the settings to another node than the health check."""
+    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as other:
+        console = open_console(node.url)
+        url = f"{other.url}/admin/config"
+        console.page.route("**/admin/config", lambda route: route.fulfill(json=httpx.get(url).json()))
+        console.open("settings")
+        name = httpx.get(f"{other.url}/health").json()["node"]
+        expect(console.page.get_by_role("main")).to_contain_text(f"node {name} at {other.url.removeprefix('http://')}")
 
 
 @pytest.mark.slow

@@ -126,10 +126,9 @@ def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("address", ["cluster", "live", "health"])
-def test_an_old_link_leads_to_all_that_it_showed(open_console: ConsoleFactory, node: PoisonNode, address: str) -> None:
-    """Version 0.1.0 had three views instead of the Status view."""
-    page = open_console(node.url, address).page
+def test_the_status_has_all_its_parts(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """These are the traffic, the servers, the charts and this node."""
+    page = open_console(node.url, "status").page
     traffic = ["Requests", "Errors", "Latency, p99", "Hit rate", "Cache staleness", "Queue lag", "Waiting messages"]
     totals = ["Nodes", "Workers", "Memory", "Connections"]
     tier = ["From this node", "Ping", "Circuit breaker", "Server"]

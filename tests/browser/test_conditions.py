@@ -47,8 +47,8 @@ def test_a_refused_edit_can_be_forced(conflict: Console, client: Client, key: st
 
 
 def test_a_forced_edit_is_validated(conflict: Console, client: Client, key: str) -> None:
-    """The unknown unit in `2w` must not be read as seconds."""
-    conflict.ttl.fill("2w")
+    """The unknown unit in `2y` must not be read as seconds."""
+    conflict.ttl.fill("2y")
     conflict.press("Save anyway")
     expect(conflict.ttl).to_be_focused()
     assert get_text(client, key) == '"theirs"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -177,3 +178,19 @@ def test_a_restore_asks_before_it_changes_the_media_type(console: Console, clien
     console.press("Restore")
     console.confirm("Change media type")
     expect(console.media_type).to_have_value("text/plain")
+
+
+@pytest.mark.slow
+def test_a_restore_says_which_expiry_the_key_will_have(console: Console, client: Client, key: str) -> None:
+    """A version comes back with the time to live that it was written with."""
+    key = f"config/{key}"
+    for value, ttl_s in enumerate((None, 7200, 86_400)):
+        client.put(key, value, ttl_s=ttl_s)
+    dialog = open_history(console, key)
+    dialog.get_by_role("radio").nth(2).check()
+    expect(dialog).to_contain_text("the key never expires, instead of on")
+    dialog.get_by_role("radio").nth(1).check()
+    expect(dialog).to_contain_text("the key expires in 2 hours, instead of on")
+
+    console.press("Restore")
+    expect(console.get_property("Expires")).to_contain_text(re.compile("in (119|120) minutes"))

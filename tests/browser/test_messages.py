@@ -34,7 +34,7 @@ def save_in_vain(console: Console, error: str) -> None:
 
 def test_the_time_left_is_neither_halved_nor_overstated(console: Console, client: Client, key: str) -> None:
     """A second after a write with a round time to live, the time left is shown in a smaller unit."""
-    expires_at = datetime.now(UTC) + timedelta(days=1000)
+    expires_at = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1000)
     client.put(key, 1, expires_at=expires_at)
     console.open_key(key)
 
@@ -47,7 +47,7 @@ def test_the_time_left_is_neither_halved_nor_overstated(console: Console, client
         (timedelta(days=90), "in 89 days"),
         (timedelta(days=730), "in 23 months"),
     ):
-        console.page.clock.set_fixed_time(expires_at - ttl + timedelta(seconds=0.5))
+        console.set_node_time(expires_at - ttl)
         expect(console.get_property("Expires")).to_contain_text(text)
 
 

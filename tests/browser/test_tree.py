@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from urllib.parse import quote
 
 import pytest
@@ -177,7 +178,7 @@ def test_the_tree_shows_when_keys_expire(console: Console, client: Client, key: 
     expect(console.row("a")).to_contain_text("never")
     client.put(f"{key}/a", 1, ttl_s=12_600)
     expect(console.row("a")).to_contain_text("in 3h")
-    console.page.clock.set_fixed_time("2100-01-01")
+    console.set_node_time(datetime(2100, 1, 1, tzinfo=UTC))
     expect(console.row("a")).to_contain_text("expired")
 
 

@@ -167,7 +167,7 @@ def test_an_edit_of_a_key_that_has_expired_can_be_saved(console: Console, client
     console.read(key, "1")
     console.enter_value("2")
     client.delete(key)
-    console.page.clock.set_fixed_time(datetime.now(UTC) + timedelta(days=1))
+    console.set_node_time(datetime.now(UTC) + timedelta(days=1))
     console.press("Save")
     expect(console.alert).to_contain_text("has expired")
     console.press("Save anyway")
@@ -184,7 +184,7 @@ def test_a_forced_save_does_not_send_an_expiry_that_has_passed(console: Console,
     console.press("Save")
     expect(console.alert).to_contain_text("Somebody else deleted")
 
-    console.page.clock.set_fixed_time(datetime.now(UTC) + timedelta(days=1))
+    console.set_node_time(datetime.now(UTC) + timedelta(days=1))
     console.press("Save anyway")
     expect(console.alert).to_contain_text("has expired")
     assert client.get(key) is None

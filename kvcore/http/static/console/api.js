@@ -2,6 +2,7 @@
  * Requests to the node that served this page, with the token if there is one.
  */
 
+import { followNodeClock } from "./clock.js";
 import { askForToken, currentToken } from "./token.js";
 
 const TIMEOUT_MS = 15_000;
@@ -17,6 +18,7 @@ let lastSuccessAt = -Infinity;
  * @property {BodyInit} [body]
  * @property {Scope} [scope] the scope that a token needs for this request
  * @property {boolean} [isBackground] do not ask the user for a token
+ * @property {string} [token] instead of the current token
  * @property {number} [timeoutMs]
  * @property {AbortSignal} [signal] cancels the request
  */
@@ -49,8 +51,7 @@ export class Problem extends Error {
  */
 export async function request(target, options = {}) {
   let response = await send(target, options);
-  if (response.status === 401 && !options.isBackground && (await askForToken(isValidToken)))
-    response = await send(target, options);
+  if (response.status === 401 && !options.isBackground && (await askForToken())) response = await send(target, options);
   if (response.ok) {
     lastSuccessAt = performance.now();
     return response;
@@ -98,16 +99,6 @@ export function hasSucceededSince(time) {
 }
 
 /**
- * Return true if the node accepts a token.
- *
- * @param {string} token
- * @throws {Problem} the node does not respond
- */
-export async function isValidToken(token) {
-  return (await send("/whoami", {}, token)).status !== 401;
-}
-
-/**
  * Return the URL of a path of the API. The node may be served below a path, as this page is.
  *
  * @param {string} target
@@ -120,15 +111,15 @@ export function resolveUrl(target) {
 /**
  * @param {string} target
  * @param {Options} options
- * @param {string} token
  */
-async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS, signal }, token = currentToken()) {
+async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS, signal, token = currentToken() }) {
   // `no-store` keeps values out of the browser's cache. The browser would then add `Cache-Control: no-cache`, and the
   // node would bypass its own cache. A header of our own, `max-age=0`, prevents that.
   const requestHeaders = new Headers({ "Cache-Control": "max-age=0", ...headers });
   if (token) requestHeaders.set("Authorization", `Bearer ${token}`);
+  const sentAt = performance.now();
   try {
-    return await fetch(resolveUrl(target), {
+    const response = await fetch(resolveUrl(target), {
       method,
       body,
       headers: requestHeaders,
@@ -140,6 +131,9 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
       redirect: "error",
       signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
     });
+    followNodeClock(response.headers.get("date"), sentAt);
+    if (response.status === 401 && token && token === currentToken()) document.dispatchEvent(new Event("tokenrefused"));
+    return response;
   } catch {
     // Browsers do not tell scripts why a request failed.
     throw new Problem({

@@ -7,46 +7,102 @@
 import { Problem, requestJson } from "./api.js";
 import { byId, setText } from "./elements.js";
 import { formatKey } from "./format.js";
+import { startPolling } from "./polling.js";
 import { currentToken } from "./token.js";
 
 /** @typedef {import("./api.js").Scope} Scope */
 /** @typedef {{name: string, scopes: Scope[], prefixes: string[]}} Caller */
 
 const SYSTEM_PREFIX = "kvcore/";
+const INTERVAL_MS = 5000;
 /** The node requires a token, and the user has no valid one. @type {Caller} */
 const NOBODY = { name: "", scopes: [], prefixes: [] };
 /** The node has not responded. Everything is offered, so that each request can report its own error. @type {Caller} */
 const UNKNOWN = { name: "", scopes: ["read", "write", "admin"], prefixes: [""] };
 
 let caller = UNKNOWN;
+/** Whose data the page has shown. NOBODY: none, because the page has had no token yet. */
+let owner = UNKNOWN;
+/** The node refuses the token. `caller` then stays, so that the user can still save an edit with a renewed token. */
+let isRefused = false;
 /** @type {Promise<void> | null} */
 let loading = null;
 
-document.addEventListener("tokenchange", () => {
-  loading = null;
-  void loadCaller();
-});
+/** Follow the state of the token, which can expire or be revoked at any time. */
+export function startCaller() {
+  document.addEventListener("tokenchange", () => {
+    [caller, isRefused] = [UNKNOWN, false];
+    loading = readCaller();
+  });
+  document.addEventListener("tokenrefused", () => {
+    isRefused = true;
+    showCaller();
+  });
+  startPolling(async () => {
+    await loadCaller();
+    if (currentToken()) await readCaller();
+    return true;
+  }, INTERVAL_MS);
+}
 
 /** Ask the node about the token, unless the answer is known already. */
 export function loadCaller() {
-  loading ??= requestJson("/whoami", { isBackground: true })
-    .then(
-      ({ data }) => data,
-      (error) => (error instanceof Problem && error.status === 401 ? NOBODY : UNKNOWN),
-    )
-    .then(setCaller);
+  loading ??= readCaller();
   return loading;
 }
 
-/** @param {Caller} latest */
-function setCaller(latest) {
-  caller = latest;
+/**
+ * Return what a token allows, or null if the node refuses the token.
+ *
+ * @param {string} token
+ * @returns {Promise<Caller | null>}
+ * @throws {Problem} neither is known
+ */
+export async function identify(token) {
+  try {
+    return (await requestJson("/whoami", { isBackground: true, token })).data;
+  } catch (error) {
+    if (error instanceof Problem && error.status === 401) return null;
+    throw error;
+  }
+}
+
+/**
+ * Return true if the page has shown nothing yet, or only to a token with the same name and rights.
+ *
+ * @param {Caller} next
+ */
+export function ownsPage(next) {
+  const serialize = (/** @type {Caller} */ { name, scopes, prefixes }) => JSON.stringify([name, scopes, prefixes]);
+  return owner === NOBODY || (owner !== UNKNOWN && serialize(owner) === serialize(next));
+}
+
+async function readCaller() {
+  const token = currentToken();
+  const latest = await identify(token).catch(() => UNKNOWN);
+  if (token !== currentToken()) return;
+
+  if (latest !== UNKNOWN) isRefused = latest === null;
+  if (latest !== null && latest !== UNKNOWN) caller = latest;
+  else if (isRefused && caller === UNKNOWN) caller = NOBODY;
   if (caller === UNKNOWN) loading = null;
+
+  // A token that is refused from the start leaves the owner unknown, because the address may have its keys.
+  const isOwnerOpen = owner === UNKNOWN || owner === NOBODY;
+  if (isOwnerOpen && (caller !== NOBODY || !token)) owner = caller;
+  showCaller();
+}
+
+function showCaller() {
   document.body.classList.toggle("cannot-read", !hasScope("read"));
   document.body.classList.toggle("cannot-write", !hasScope("write"));
   document.body.classList.toggle("cannot-administer", !hasScope("admin"));
+
   const isReadOnly = hasScope("read") && !hasScope("write");
-  setText(byId("caller"), currentToken() ? `${caller.name}${isReadOnly ? " (read-only)" : ""}` : "");
+  const state = isRefused ? "(expired or revoked)" : isReadOnly ? "(read-only)" : "";
+  setText(byId("caller-name"), currentToken() ? caller.name : "");
+  setText(byId("caller-state"), currentToken() && state && ` ${state}`);
+  byId("caller-state").classList.toggle("down", isRefused);
 }
 
 /** Return the name of the user's token. */
@@ -95,6 +151,7 @@ export function mayWritePrefix(prefix) {
 /** Return a sentence that says what the token allows. */
 export function describeCaller() {
   if (!currentToken()) return "You are not using a token.";
+  if (isRefused) return `Your token${caller.name && ` “${caller.name}”`} has expired or was revoked.`;
   if (caller.name === "") return "You are using a token.";
   return `Your token “${caller.name}” allows ${describeGrant(caller)}.`;
 }

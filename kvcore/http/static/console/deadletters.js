@@ -4,7 +4,7 @@
 
 import { buildKeysUrl } from "./address.js";
 import { Problem, requestJson, request } from "./api.js";
-import { button, byId, element, setChildren, setEmptyState, setProperties } from "./elements.js";
+import { button, byId, element, ignoreRepeats, setChildren, setEmptyState, setProperties } from "./elements.js";
 import {
   formatBytes,
   formatCount,
@@ -35,11 +35,21 @@ import { decode, hexDump } from "./value.js";
 
 const LIMIT = 1000;
 const PREVIEW_CHARACTERS = 20_000;
+const MAX_LISTED_KEYS = 10;
+/** @type {Record<string, string>} */
+const SKIP_REASONS = {
+  deleted: "The key was deleted since.",
+  "too-old": "The write is so old that the key may have been deleted since.",
+};
 
 /** @type {HTMLTableSectionElement} */
 const rows = byId("letters").tBodies[0];
 /** @type {HTMLInputElement} */
 const selectAll = byId("select-all");
+
+/** The letters in the table. @type {DeadLetter[]} */
+let letters = [];
+let isBusy = false;
 
 /** Connect the buttons. */
 export function startDeadLetters() {
@@ -60,10 +70,10 @@ export function startDeadLetters() {
 /** List the dead letters. */
 export async function listDeadLetters() {
   /** @type {DeadLetter[]} */
-  let letters = [];
+  let listed = [];
   let emptyState = ["There are no dead letters.", "If the store refuses a queued write, it appears here."];
   try {
-    letters = (await requestJson(`/admin/dead-letters?limit=${LIMIT}`, { scope: "admin" })).data;
+    listed = (await requestJson(`/admin/dead-letters?limit=${LIMIT}`, { scope: "admin" })).data;
   } catch (error) {
     emptyState = ["", ""];
     if (error instanceof Problem && error.status === 501)
@@ -73,10 +83,13 @@ export async function listDeadLetters() {
       ];
     else showError("letters-alert", error);
   }
+
+  // A queue may move the letters that it has read to its end, so each listing can have another order.
+  letters = listed.sort((a, b) => parseVersionTime(a.version) - parseVersionTime(b.version) || (a.version < b.version ? -1 : 1));
   setChildren(rows, ...letters.map(createRow));
   byId("letters").hidden = letters.length === 0;
   byId("letter").hidden = true;
-  byId("letters-note").textContent = letters.length < LIMIT ? "" : `These are the oldest ${LIMIT}. There may be more.`;
+  byId("letters-note").textContent = letters.length < LIMIT ? "" : `These are the first ${LIMIT}. There may be more.`;
   if (letters.length === 0) setEmptyState(byId("letters-note"), ...emptyState);
   showSelection();
 }
@@ -96,7 +109,7 @@ function createRow(letter) {
       "td",
       { class: "actions" },
       button("Show", () => void open(letter), { class: "small" }),
-      button("Replay", () => void replay([id]), { class: "small" }),
+      button("Replay", ignoreRepeats(() => void replay([id])), { class: "small" }),
       button("Discard", () => void discard([id]), { class: "small danger apart" }),
     ),
   );
@@ -138,7 +151,8 @@ async function open({ id, key, op, reason, version, media_type: mediaType, expir
     const isLong = typeof value === "string" && value.length > PREVIEW_CHARACTERS;
     setChildren(byId("letter-value"), isLong ? `${value.slice(0, PREVIEW_CHARACTERS)}…` : value);
     byId("letter").hidden = false;
-    byId("letter-key").focus();
+    byId("letter-key").focus({ preventScroll: true });
+    byId("letter").scrollIntoView({ block: "start" }); // it is below the list
   } catch (error) {
     showError("letters-alert", error);
   }
@@ -156,43 +170,68 @@ async function renderValue(response, mediaType) {
   return (await loadImage(value, mediaType)) ?? decode(value, mediaType)?.text ?? hexDump(value);
 }
 
-/** @param {string[]} ids */
-async function replay(ids) {
-  await send(
-    "replay",
-    ids,
-    (data) => `Replayed ${formatCount(data.replayed, "dead letter")}. The queue sends them to the store again.`,
+/**
+ * @param {string[]} ids
+ * @param {boolean} force also replay the letters that may bring back a deleted key
+ */
+async function replay(ids, force = false) {
+  const data = await send("replay", { ids, force });
+  if (data === null) return;
+
+  const { replayed, skipped = [] } = data;
+  showResult(`Replayed ${formatCount(replayed, "dead letter")}.${describeMissing(ids.length - replayed - skipped.length)}`);
+  if (skipped.length > 0) showSkipped(skipped);
+}
+
+/** @param {{id: string, key: string, reason: string}[]} skipped */
+function showSkipped(skipped) {
+  const lines = skipped.slice(0, MAX_LISTED_KEYS).map(({ key, reason }) => `${formatKey(key)}: ${SKIP_REASONS[reason]}`);
+  if (skipped.length > lines.length) lines.push(`${skipped.length - lines.length} more.`);
+  showError(
+    "letters-alert",
+    `Skipped ${formatCount(skipped.length, "dead letter")}, so that no deleted key comes back.`,
+    element("ul", {}, ...lines.map((line) => element("li", {}, line))),
+    button("Replay anyway", ignoreRepeats(() => void replay(skipped.map(({ id }) => id), true)), { class: "danger" }),
   );
+}
+
+/** @param {number} count of the letters that the node has not found */
+function describeMissing(count) {
+  return count > 0 ? ` ${count} ${count === 1 ? "was" : "were"} no longer there.` : "";
 }
 
 /** @param {string[]} ids */
 async function discard(ids) {
-  if (
-    !(await confirmAction("Discard", `Discard ${formatCount(ids.length, "dead letter")}? These writes are then lost.`))
-  )
-    return;
-  await send("discard", ids, (data) => `Discarded ${formatCount(data.discarded, "dead letter")}.`);
+  const names = letters.filter(({ id }) => ids.includes(id)).map(({ key }) => formatKey(key));
+  const loss = ids.length === 1 ? "This write is then lost." : "These writes are then lost.";
+  if (!(await confirmAction("Discard", `Discard ${formatCount(ids.length, "dead letter")}? ${loss}`, { names }))) return;
+
+  const data = await send("discard", { ids });
+  if (data !== null)
+    showResult(`Discarded ${formatCount(data.discarded, "dead letter")}.${describeMissing(ids.length - data.discarded)}`);
 }
 
 /**
+ * Send an action, and list the letters again. Return the result, or null after an error or during another action.
+ *
  * @param {"replay" | "discard"} action
- * @param {string[]} ids
- * @param {(data: any) => string} formatResult
+ * @param {{ids: string[], force?: boolean}} body
  */
-async function send(action, ids, formatResult) {
+async function send(action, body) {
+  if (isBusy) return null;
+
+  isBusy = true;
   clearNotices();
   try {
-    const headers = { "Content-Type": "application/json" };
-    const { data } = await requestJson(`/admin/dead-letters/${action}`, {
-      method: "POST",
-      headers,
-      body: JSON.stringify({ ids }),
-      scope: "admin",
-    });
+    const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+    const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin" });
     await listDeadLetters();
-    showResult(formatResult(data));
     byId("reload-letters").focus(); // the button that was pressed is gone
+    return data;
   } catch (error) {
     showError("letters-alert", error);
+    return null;
+  } finally {
+    isBusy = false;
   }
 }

@@ -9,8 +9,8 @@ import { button, byId, element } from "./elements.js";
 import { deleteEntry, deletePrefix, keepsDeletions } from "./entries.js";
 import { countKeys, findKey } from "./folders.js";
 import { formatCount, formatKey } from "./format.js";
-import { clearNotices, formatProblem, showError, showResult } from "./notices.js";
-import { focusTree, getChecked, removeFolder, updateTree } from "./tree.js";
+import { clearNotices, formatProblem, hideErrorWhen, showError, showResult } from "./notices.js";
+import { findPartlyChecked, focusTree, getChecked, removeFolder, updateTree } from "./tree.js";
 import { offerUndo } from "./undo.js";
 
 /** @typedef {import("./tree.js").Checked} Checked */
@@ -34,6 +34,8 @@ let isBusy = false;
 export async function deleteChecked(canUndo = true) {
   const targets = getChecked();
   if (isBusy || targets.length === 0) return;
+  if (findPartlyChecked() !== null) return refusePartOfFolder();
+
   isBusy = true;
   try {
     const hasFolders = targets.some(({ version }) => version === null);
@@ -48,6 +50,17 @@ export async function deleteChecked(canUndo = true) {
   } finally {
     isBusy = false;
   }
+}
+
+/** The node deletes a prefix only as a whole, and the page can delete only the keys that it has listed. */
+function refusePartOfFolder() {
+  const folder = formatKey(findPartlyChecked());
+  showError(
+    "delete-alert",
+    `Nothing was deleted. You have selected a part of ${folder}, and some of its keys are not shown.`,
+    "Press “Show more” until all are shown, or select the whole folder.",
+  );
+  hideErrorWhen("delete-alert", () => findPartlyChecked() === null);
 }
 
 /**
@@ -104,11 +117,12 @@ async function deleteAll(targets, canUndo) {
   const failures = [];
   /** @type {Set<Deleted>} */
   const kept = new Set();
-  let [deleted, tried, isFull] = [0, 0, false];
+  let [deleted, unkept, tried, isFull] = [0, 0, 0, false];
   /** @type {AddDeleted} */
   const addDeleted = (count, part = null) => {
     deleted += count;
-    if (part !== null) kept.add(part);
+    if (part === null) unkept += count;
+    else kept.add(part);
     showResult(`Deleting… ${formatCount(deleted, "key")} so far.`);
   };
   addDeleted(0);
@@ -126,7 +140,8 @@ async function deleteAll(targets, canUndo) {
     }
   }
   const hasResult = deleted > 0 || kept.size > 0 || failures.length === 0;
-  offerUndo(hasResult ? `Deleted ${formatCount(deleted, "key")}.` : "", [...kept]);
+  const remark = unkept > 0 && kept.size > 0 ? ` “Undo” cannot restore ${unkept.toLocaleString("en")} of them.` : "";
+  offerUndo(hasResult ? `Deleted ${formatCount(deleted, "key")}.${remark}` : "", [...kept]);
   if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, isFull);
   // Move the focus if its element was removed or hidden. A hidden button keeps the focus until the next frame.
   if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();

@@ -110,6 +110,6 @@ function createRow(deletion) {
 /** @param {Deletion} deletion */
 async function confirmUndo({ id, prefix, keys, restored }) {
   const question = `Restore ${formatCount(keys - restored, "key")}${prefix ? ` under ${formatKey(prefix)}` : ""}?`;
-  const text = `${question} Keys that were written after the deletion stay as they are.`;
+  const text = `${question} Keys that were written or deleted since stay as they are.`;
   if (await confirmAction("Restore", text, { isDangerous: false })) await undo([id]);
 }

@@ -1,18 +1,50 @@
 /**
- * The lines in which two texts differ.
+ * The lines in which two values differ.
  */
 
-import { element } from "./elements.js";
+import { button, element } from "./elements.js";
 import { formatCount, formatLine } from "./format.js";
+import { indentJson, isJson, isJsonString } from "./json.js";
+import { decode, isJsonType } from "./value.js";
 
 const CONTEXT_LINES = 3;
-const MAX_ROWS = 1000;
+const PAGE_ROWS = 1000;
+const MAX_INDENTED_CHARACTERS = 2 << 20;
 /** The most pairs of lines to compare. If two texts have more, their differing parts are shown as replaced. */
 const MAX_PAIRS = 4_000_000;
 /** The element, the sign, and the word for screen readers. */
 const MARKS = { same: ["span", " ", ""], removed: ["del", "−", "removed: "], added: ["ins", "+", "added: "] };
 
 /** @typedef {{kind: keyof MARKS, text: string}} Line */
+/** @typedef {Line | {kind: "gap", count: number}} Row a line, or a number of unchanged lines that are left out */
+
+/**
+ * Return the lines of a value, or null if it is not text. JSON gets a line for each member, or each line of a string.
+ *
+ * @param {Uint8Array} value
+ * @param {string} mediaType
+ */
+export function splitLines(value, mediaType) {
+  const text = decode(value, mediaType)?.text;
+  if (text === undefined) return null;
+  if (!isJsonType(mediaType) || !isJson(text)) return text.split("\n");
+  return isJsonString(text) ? text.trim().split(/(?<=\\n)/) : tryIndent(text).split("\n");
+}
+
+/**
+ * Indent JSON, unless it is nested so deeply that it would become huge.
+ *
+ * @param {string} text
+ */
+function tryIndent(text) {
+  try {
+    const indented = indentJson(text);
+    return indented.length <= MAX_INDENTED_CHARACTERS ? indented : text;
+  } catch {
+    // The indented text would exceed the maximum length of a string.
+    return text;
+  }
+}
 
 /**
  * Return a row for each line that was removed or added, and for the lines around it. No rows: the lines are the same.
@@ -24,23 +56,20 @@ const MARKS = { same: ["span", " ", ""], removed: ["del", "−", "removed: "], a
 export function renderDiff(before, after) {
   const lines = compareLines(before, after);
   if (lines.every(({ kind }) => kind === "same")) return [];
+
+  /** @type {Row[]} */
   const rows = [];
   const isFar = lines.map((_, index) =>
     lines.slice(Math.max(index - CONTEXT_LINES, 0), index + CONTEXT_LINES + 1).every(({ kind }) => kind === "same"),
   );
-  let hidden = 0;
   for (const [index, line] of lines.entries()) {
     // Show a single unchanged line, because a note that it was left out would take as much space.
-    if (rows.length >= MAX_ROWS || (isFar[index] && (isFar[index - 1] || isFar[index + 1]))) {
-      hidden += 1;
-      continue;
-    }
-    if (hidden > 0) rows.push(renderGap(hidden, "unchanged"));
-    hidden = 0;
-    rows.push(renderRow(line));
+    const isLeftOut = isFar[index] && (isFar[index - 1] || isFar[index + 1]);
+    if (!isLeftOut) rows.push(line);
+    else if (rows.at(-1)?.kind === "gap") rows.at(-1).count += 1;
+    else rows.push({ kind: "gap", count: 1 });
   }
-  if (hidden > 0) rows.push(renderGap(hidden, rows.length < MAX_ROWS ? "unchanged" : "not shown"));
-  return rows;
+  return renderPage(rows);
 }
 
 /**
@@ -49,8 +78,28 @@ export function renderDiff(before, after) {
  * @param {string[]} lines
  */
 export function renderLines(lines) {
-  const rows = lines.slice(0, MAX_ROWS).map((text) => renderRow({ kind: "same", text }));
-  return lines.length > MAX_ROWS ? [...rows, renderGap(lines.length - MAX_ROWS, "not shown")] : rows;
+  return renderPage(lines.map((text) => ({ kind: "same", text })));
+}
+
+/**
+ * Return the first rows, and a button for the next ones. All rows of a large value at once would freeze the page.
+ *
+ * @param {Row[]} rows
+ * @returns {Element[]}
+ */
+function renderPage(rows) {
+  const page = rows.slice(0, PAGE_ROWS).map(renderRow);
+  if (rows.length <= PAGE_ROWS) return page;
+
+  const rest = rows.slice(PAGE_ROWS);
+  const count = rest.reduce((sum, row) => sum + (row.kind === "gap" ? row.count : 1), 0);
+  const showMore = () => {
+    gap.parentElement.focus({ preventScroll: true }); // the button is about to go
+    gap.replaceWith(...renderPage(rest));
+  };
+  const gap = renderGap(count, "not shown ");
+  gap.append(button("Show more", showMore, { class: "small" }));
+  return [...page, gap];
 }
 
 /**
@@ -86,8 +135,10 @@ function compareLines(before, after) {
   return [...before.slice(0, start).map(same), ...lines, ...before.slice(beforeEnd).map(same)];
 }
 
-/** @param {Line} line */
-function renderRow({ kind, text }) {
+/** @param {Row} row */
+function renderRow({ kind, text, count }) {
+  if (kind === "gap") return renderGap(count, "unchanged");
+
   const [name, sign, word] = MARKS[kind];
   return element(
     "div",

@@ -5,13 +5,14 @@
 import { buildKeysUrl } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
 import { hasScope, mayWrite } from "./caller.js";
+import { hasPassed } from "./clock.js";
+import { renderConflict } from "./conflict.js";
 import { copy, download } from "./copy.js";
 import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { FROM_STORE, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
 import { openHistory } from "./history.js";
-import { loadImage } from "./image.js";
 import { startMenu } from "./menu.js";
 import { clearNotices, hideErrorWhen, showError, showResult } from "./notices.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
@@ -19,10 +20,10 @@ import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
 import { beginCurlCommand } from "./token.js";
 import { offerUndo } from "./undo.js";
-import { decode, hexDump } from "./value.js";
 import {
   TEXT_TYPE,
   findSyntaxError,
+  focusValue,
   getEditedValue,
   getValueText,
   hasWrongCharset,
@@ -40,14 +41,13 @@ import {
 /** @typedef {import("./entries.js").Entry} Entry */
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 
-const PREVIEW_CHARACTERS = 400;
 const BUSY_POLL_MS = 50;
 /** The node refuses a name, a value, a media type or a time to live with these statuses. */
 const REFUSAL_STATUSES = [400, 403, 413, 414, 415, 422];
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
 const CHARSET_MESSAGE = "This text needs UTF-8, so it was not saved. Set charset=utf-8 in the media type, or use ASCII.";
 /** @type {Record<string, number>} */
-const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
+const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400, w: 604_800 };
 
 /** @type {HTMLFormElement} */
 const form = byId("key-form");
@@ -88,6 +88,11 @@ export function startEditor(callback) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     if (isWritable()) void save();
+  });
+  keyField.addEventListener("keydown", (event) => {
+    if (event.key !== "Enter" || event.isComposing) return;
+    event.preventDefault(); // the form would save the key before it has a value
+    focusValue();
   });
   byId("delete").addEventListener("click", () => void remove());
   byId("rename").addEventListener("click", () => void renameOrDuplicate(true));
@@ -332,8 +337,7 @@ async function save(
   if (!(await confirmMediaType(replacedType, entry.media_type))) return;
 
   // The node accepts an expiry that has passed, and drops the value. Only a condition on the version prevents that.
-  const mayHaveExpired = entry.expires_at !== null && condition.version === undefined;
-  if (mayHaveExpired && Date.parse(entry.expires_at) <= Date.now()) return warnOfExpiry(condition);
+  if (condition.version === undefined && hasPassed(entry.expires_at)) return warnOfExpiry(condition);
 
   isBusy = true;
   try {
@@ -391,7 +395,7 @@ function warnOfInvalidJson(syntaxError) {
   showError(
     "key-alert",
     "This is not valid JSON, so it was not saved. Correct the value, or save it as plain text.",
-    element("p", { class: "note" }, syntaxError),
+    element("p", { class: "note" }, getValueText().trim() === "" ? "The value is empty." : syntaxError),
     button("Save as text", saveAsText),
   );
   hideErrorWhen("key-alert", () => findSyntaxError() === null);
@@ -460,7 +464,7 @@ async function removeIf(condition) {
 async function showFailure(error, previous, key, label, retry) {
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
   const remote = isConflict ? await readEntry(key).catch((readError) => readError) : error;
-  const image = remote?.value ? await loadImage(remote.value, remote.media_type) : null;
+  const differences = remote?.value ? await renderConflict(remote, getEditedValue(), previous.expires_at ?? null) : [];
   if (current !== previous) {
     showError("key-alert", `The key ${formatKey(key)} was not changed: ${/** @type {Error} */ (error).message}`);
     return;
@@ -482,7 +486,7 @@ async function showFailure(error, previous, key, label, retry) {
 
   // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
   const expiry = previous === "new" ? null : (remote ?? previous).expires_at;
-  const hasExpired = remote === null && expiry !== null && Date.parse(expiry) <= Date.now();
+  const hasExpired = remote === null && hasPassed(expiry);
   const message = hasExpired ? EXPIRED_MESSAGE : `Somebody else ${remote ? "changed" : "deleted"} this key.`;
   const discard = () => {
     clearNotices();
@@ -494,7 +498,7 @@ async function showFailure(error, previous, key, label, retry) {
   showError(
     "key-alert",
     `${current === "new" ? "This key already exists." : message} Your change was not made.`,
-    image ?? (remote && element("pre", { class: "wrap" }, preview(remote))),
+    ...differences,
     element(
       "div",
       { class: "row" },
@@ -505,12 +509,6 @@ async function showFailure(error, previous, key, label, retry) {
   hideErrorWhen("key-alert", () => currentKey() !== key); // the user has given a new key another name
 }
 
-/** @param {Entry} entry */
-function preview({ value, media_type: mediaType }) {
-  const text = decode(value, mediaType)?.text ?? hexDump(value.subarray(0, 64));
-  return text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
-}
-
 // --- the form -------------------------------------------------------------------------------------------------------
 
 function currentKey() {
@@ -519,11 +517,11 @@ function currentKey() {
 
 /** Return the time to live that the user has entered, in seconds, or undefined. */
 function getTtl() {
-  const text = ttlField.value;
+  const text = ttlField.value.trim().toLowerCase();
   if (text === "" || text === "never") return undefined;
 
   let seconds = 0;
-  for (const [, number, unit] of text.matchAll(/([0-9]+) *([smhd]?)/g)) seconds += Number(number) * UNIT_S[unit || "s"];
+  for (const [, number, unit] of text.matchAll(/([0-9]+) *([smhdw]?)/g)) seconds += Number(number) * UNIT_S[unit || "s"];
   return seconds;
 }
 

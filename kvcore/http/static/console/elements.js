@@ -79,12 +79,25 @@ export function setText(parent, text) {
  * Create a button.
  *
  * @param {string} text
- * @param {() => void} onClick
+ * @param {(event: MouseEvent) => void} onClick
  * @param {Record<string, any>} attributes
  * @returns {HTMLButtonElement}
  */
 export function button(text, onClick, attributes = {}) {
   return element("button", { type: "button", click: onClick, ...attributes }, text);
+}
+
+/**
+ * Return a listener that ignores the second click of a double click. Use it where the first click puts another target
+ * under the pointer, such as the next row of a list.
+ *
+ * @param {() => void} onClick
+ * @returns {(event: MouseEvent) => void}
+ */
+export function ignoreRepeats(onClick) {
+  return (event) => {
+    if (event.detail <= 1) onClick();
+  };
 }
 
 /**

@@ -37,7 +37,7 @@ const JSON_HEADERS = { "Content-Type": "application/json" };
  * @property {number} restored
  * @property {number} already_restored
  * @property {number} skipped
- * @property {{key: string, reason: string, detail: string}[]} skipped_keys
+ * @property {{key: string, reason: string, detail: string, covered_by?: string | null}[]} skipped_keys
  */
 
 /**
@@ -139,7 +139,7 @@ export async function copyEntry(source, key, { deletesSource, replacedVersion })
 export async function deleteEntry(key, condition) {
   const { version } = condition;
   // Read the entry for "Undo". If that fails, delete the key anyway, without offering an undo.
-  const entry = version ? await readEntry(key, { isBackground: true }).catch(() => null) : null;
+  const entry = version ? await readEntry(key, { isBackground: true, minVersion: version }).catch(() => null) : null;
   await write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" });
   return entry && entry.version === version ? entry : null;
 }

@@ -11,7 +11,7 @@ import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry } from "./entries.js";
 import { MAX_PAGE_KEYS, readKeyPage, withRetries } from "./folders.js";
 import { formatBytes, formatCount, formatKey } from "./format.js";
 import { findRawMembers } from "./json.js";
-import { clearNotices, hideErrorWhen, hideObsoleteErrors, showBackgroundResult, showError } from "./notices.js";
+import { clearNotices, hideErrorWhen, hideObsoleteErrors, showError, showResult } from "./notices.js";
 import { encodeBase64 } from "./value.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -46,7 +46,7 @@ export async function exportFolder(prefix) {
   try {
     await saveFile(prefix, controller.signal);
   } catch (error) {
-    showBackgroundResult("The export has stopped. No file was saved.");
+    showResult("The export has stopped. No file was saved.");
     if (!controller.signal.aborted) showError("list-alert", error);
   }
   byId("export-bar").hidden = true;
@@ -72,10 +72,10 @@ async function saveFile(prefix, signal) {
   }
 
   const isComplete = unreadableKeys.length === 0;
-  if (isComplete && count === 0) return showBackgroundResult("There are no keys to export. No file was saved.");
+  if (isComplete && count === 0) return showResult("There are no keys to export. No file was saved.");
 
   const name = download(file, `${prefix.replace(/[/:]+$/, "") || "kvcore"}${isComplete ? "" : ".incomplete"}.jsonl`);
-  showBackgroundResult(`Exported ${formatCount(count, "key")} to ${name}. To load this file, use “kvctl import”.`);
+  showResult(`Exported ${formatCount(count, "key")} to ${name}. To load this file, use “kvctl import”.`);
   if (isComplete) return;
 
   const items = unreadableKeys.slice(0, MAX_LISTED_KEYS).map((key) => element("li", {}, formatKey(key)));

@@ -3,6 +3,7 @@
  * folders on the screen, one request at a time, and one page for each folder. A click counts all keys and their bytes.
  */
 
+import { nodeNow } from "./clock.js";
 import { byId, element, setText } from "./elements.js";
 import { measureKeys, readKeyPage } from "./folders.js";
 import { formatBytes, formatCount, formatDateTime, formatKey } from "./format.js";
@@ -127,7 +128,7 @@ export async function toggleCount(prefix, output) {
       if (job.isStopped || !output.checkVisibility()) break;
     }
     running.delete(output);
-    Object.assign(output, { textContent: result, title: `As of ${formatDateTime(new Date())}. Click to count again.` });
+    Object.assign(output, { textContent: result, title: `As of ${formatDateTime(new Date(nodeNow()))}. Click to count again.` });
     // Screen readers skip the columns of the tree, so they need this announcement.
     setText(byId("count-status"), `${prefix ? formatKey(prefix) : "The store"} has ${result}.`);
   } catch (error) {

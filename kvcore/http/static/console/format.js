@@ -2,6 +2,7 @@
  * Formatting of keys, sizes, times and numbers.
  */
 
+import { nodeNow } from "./clock.js";
 import { element, setText } from "./elements.js";
 
 const SUFFIX_LENGTH = 24;
@@ -142,7 +143,7 @@ export function updateTimes() {
 
 /** @param {Element} timeElement */
 function updateTime(timeElement) {
-  const seconds = (Date.parse(timeElement.getAttribute("datetime") ?? "") - Date.now()) / 1000;
+  const seconds = (Date.parse(timeElement.getAttribute("datetime") ?? "") - nodeNow()) / 1000;
   const minCount = seconds > 0 ? MIN_FUTURE_COUNT : MIN_PAST_COUNT;
   const [unit, size] = UNITS.find(([, size]) => Math.abs(seconds) >= minCount * size) ?? ["second", 1];
   const format = timeElement.classList.contains("short") ? RELATIVE_SHORT : RELATIVE;

@@ -4,14 +4,13 @@
 
 import { Problem } from "./api.js";
 import { mayWrite } from "./caller.js";
+import { hasPassed } from "./clock.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
-import { renderDiff, renderLines } from "./diff.js";
+import { renderDiff, renderLines, splitLines } from "./diff.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { readHistory, readVersion, revertEntry } from "./entries.js";
-import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey } from "./format.js";
-import { indentJson, isJson } from "./json.js";
+import { formatBytes, formatDateTime, formatKey, formatTimeSpan, relativeTime, renderKey } from "./format.js";
 import { showError, showResult } from "./notices.js";
-import { decode, isJsonType } from "./value.js";
 
 /** @typedef {import("./entries.js").Version} Version */
 
@@ -99,8 +98,21 @@ function renderVersion({ time, author, deleted, size }, index) {
 /** Return the version that the key has now, or undefined if it does not exist. */
 function getCurrent() {
   const [newest] = versions;
-  const isExpired = newest.expires_at !== null && Date.parse(newest.expires_at) <= Date.now();
-  return newest.deleted || isExpired ? undefined : newest;
+  return newest.deleted || hasPassed(newest.expires_at) ? undefined : newest;
+}
+
+/**
+ * Return which expiry a restore gives the key, or "" if the key has none before and after.
+ *
+ * @param {Version} version the node gives it the time to live that it was written with
+ */
+function describeRestoredExpiry({ time, expires_at: expiresAt }) {
+  const currentExpiry = getCurrent()?.expires_at;
+  const change = currentExpiry ? `, instead of on ${formatDateTime(new Date(currentExpiry))}` : "";
+  if (!expiresAt) return change && `If you restore this version, the key never expires${change}.`;
+
+  const ttlS = Math.max(1, Math.round((Date.parse(expiresAt) - Date.parse(time)) / 1000));
+  return `If you restore this version, the key expires in ${formatTimeSpan(ttlS)}${change}.`;
 }
 
 /** @param {number} index */
@@ -120,6 +132,8 @@ async function showVersion(index) {
     ...(version.expires_at ? [["Expires", formatDateTime(new Date(version.expires_at))]] : []),
   ]);
   byId("restore").disabled = version.deleted || version === getCurrent();
+  const expiry = byId("restore").disabled || byId("restore").hidden ? "" : describeRestoredExpiry(version);
+  Object.assign(byId("restore-expiry"), { textContent: expiry, hidden: expiry === "" });
   byId("diff").ariaBusy = "true";
   const rows = await renderValue(version, other).catch((error) => {
     if (!(error instanceof Problem)) throw error;
@@ -146,32 +160,14 @@ async function renderValue(version, other) {
 }
 
 /**
- * Return the lines of a version, or null if it cannot be shown. JSON gets a line for each member.
+ * Return the lines of a version, or null if it cannot be shown.
  *
  * @param {Version | null | undefined} version
  */
 async function readLines(version) {
   if (!version || version.deleted) return [];
   if (version.size > MAX_SHOWN_BYTES) return null;
-  const mediaType = version.media_type ?? "";
-  const text = decode(await readVersion(key, version.version), mediaType)?.text;
-  if (text === undefined) return null;
-  return (isJsonType(mediaType) && isJson(text) ? tryIndent(text) : text).split("\n");
-}
-
-/**
- * Indent JSON, unless it is nested so deeply that it would become huge.
- *
- * @param {string} text
- */
-function tryIndent(text) {
-  try {
-    const indented = indentJson(text);
-    return indented.length <= 16 * MAX_SHOWN_BYTES ? indented : text;
-  } catch {
-    // The indented text would exceed the maximum length of a string.
-    return text;
-  }
+  return splitLines(await readVersion(key, version.version), version.media_type ?? "");
 }
 
 /** Restore the selected version, unless the key has changed since its versions were listed. */

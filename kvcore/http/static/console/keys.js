@@ -30,6 +30,12 @@ const keyWatcher = new Watcher(refreshKey, showState); // the open key can be ou
 let prefix = "";
 /** @type {import("./address.js").Query} */
 let search = null;
+/**
+ * Set while `prefix` is the result of "Starts with". The next search covers `folder`, in which the user was before.
+ *
+ * @type {{prefix: string, folder: string} | null}
+ */
+let prefixSearch = null;
 /** Until the user chooses how to match names, a `*` chooses "Pattern". `?` and `[` are too common in names. */
 let isModeChosen = false;
 /** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
@@ -47,7 +53,9 @@ export function startKeys() {
     clearNotices();
     const text = searchField.value;
     const isPrefix = searchMode.value === "prefix";
-    const nextPrefix = isPrefix ? text : getAllowedFolder(prefix);
+    const folder = prefixSearch?.folder ?? getAllowedFolder(prefix);
+    const nextPrefix = isPrefix ? text : folder;
+    prefixSearch = isPrefix ? { prefix: text, folder: text.startsWith(folder) ? folder : getWidestPrefix(text) } : null;
     const nextSearch = isPrefix || text === "" ? null : { [searchMode.value]: text };
     if (nextPrefix === prefix && isSameQuery(nextSearch, search)) void reloadTree();
     else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
@@ -86,7 +94,9 @@ export async function showKeys(parameters) {
   const requestedHash = location.hash;
   const previous = selection;
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
-  prefix = choosePrefix(parameters.get("prefix") ?? "", key ?? newKey ?? "");
+  const requestedPrefix = parameters.get("prefix") ?? "";
+  prefix = choosePrefix(requestedPrefix, key ?? newKey ?? "");
+  prefixSearch = prefixSearch?.prefix === requestedPrefix ? { ...prefixSearch, prefix } : null;
   search = parseQuery(parameters);
   if (search !== null) [searchMode.value] = Object.keys(search);
   searchField.value = searchMode.value === "prefix" ? prefix : (search?.[searchMode.value] ?? "");
@@ -125,6 +135,15 @@ function choosePrefix(requested, key) {
 function getAllowedFolder(name) {
   const folder = getFolder(name);
   return getLimitingPrefixes().find((each) => name.startsWith(each) && each.length > folder.length) ?? folder;
+}
+
+/**
+ * Return the shortest prefix of a name that the token may list, or "".
+ *
+ * @param {string} name
+ */
+function getWidestPrefix(name) {
+  return getLimitingPrefixes().toSorted().find((each) => name.startsWith(each)) ?? "";
 }
 
 /** If the token is limited to some prefixes, show a link for each. */

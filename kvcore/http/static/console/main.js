@@ -2,17 +2,17 @@
  * Starts the console, and shows the view that the address names.
  */
 
-import { isValidToken } from "./api.js";
-import { describeCaller, hasScope, loadCaller, needsToken } from "./caller.js";
+import { describeCaller, hasScope, identify, loadCaller, needsToken, ownsPage, startCaller } from "./caller.js";
 import { startCluster } from "./cluster.js";
 import { listDeadLetters, startDeadLetters } from "./deadletters.js";
 import { listDeletions, startDeletions } from "./deletions.js";
+import { closeEditor } from "./editor.js";
 import { byId, setText } from "./elements.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { startLive } from "./live.js";
-import { clearNotices, showResult, startNotices } from "./notices.js";
+import { clearNotices, startNotices } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
 import { showStatus, startStatus } from "./status.js";
 import { askForToken, startToken } from "./token.js";
@@ -33,9 +33,6 @@ const VIEWS = {
   settings: { open: showSettings, scope: "admin" },
 };
 
-/** Links from version 0.1.0 name these views, which are now the Status view. */
-const STATUS_ALIASES = ["cluster", "live", "health"];
-
 /** The section of the page that is shown: a view, or "denied". */
 let current = "";
 
@@ -43,8 +40,7 @@ let current = "";
 async function route() {
   await loadCaller();
   const [, name, parameters] = /^#?([^?]*)\??(.*)/s.exec(location.hash) ?? [];
-  const fallback = STATUS_ALIASES.includes(name) ? "status" : "keys";
-  const view = Object.hasOwn(VIEWS, name) ? name : fallback;
+  const view = Object.hasOwn(VIEWS, name) ? name : "keys";
   const { open, scope } = VIEWS[view];
   const isDenied = scope !== undefined && !hasScope(scope);
   clearNotices();
@@ -56,7 +52,7 @@ async function route() {
   show(view, isDenied ? "denied" : view);
   if (current !== "keys") leaveKeys();
   if (!isDenied) void open(new URLSearchParams(parameters));
-  else if (needsToken() && (await askForToken(isValidToken))) onTokenChange();
+  else if (needsToken() && (await askForToken())) onTokenChange();
 }
 
 /**
@@ -88,10 +84,7 @@ byId("skip").addEventListener("click", (/** @type {Event} */ event) => {
   event.preventDefault(); // the fragment names the view, so it must not change
   byId("main").focus();
 });
-byId("dismiss").addEventListener("click", () => {
-  showResult("");
-  byId("main").focus({ preventScroll: true }); // the button is gone
-});
+startCaller();
 startNotices();
 startStatus();
 startHealth();
@@ -102,7 +95,7 @@ startDeletions();
 startDeadLetters();
 startSettings();
 startTokenList();
-startToken(isValidToken, describeCaller, onTokenChange);
+startToken({ identify, ownsPage, discardEdits: closeEditor, describe: describeCaller, onChange: onTokenChange });
 setInterval(updateTimes, 1000);
 addEventListener("hashchange", () => void route());
 void route();

@@ -4,6 +4,7 @@
 
 import { requestJson } from "./api.js";
 import { describeGrant, hasScope } from "./caller.js";
+import { nodeNow } from "./clock.js";
 import { copy } from "./copy.js";
 import { byId, element, setChildren, setText } from "./elements.js";
 import { formatCount, formatDateTime } from "./format.js";
@@ -94,9 +95,9 @@ function generateToken() {
 /** @param {string | null} ownExpiry */
 function createExpiryOptions(ownExpiry) {
   const latestMs = ownExpiry === null ? Infinity : Date.parse(ownExpiry);
-  const lifetimes = LIFETIMES_IN_DAYS.filter((days) => Date.now() + days * DAY_MS <= latestMs);
+  const lifetimes = LIFETIMES_IN_DAYS.filter((days) => nodeNow() + days * DAY_MS <= latestMs);
   const options = lifetimes.map((days) => {
-    const value = new Date(Date.now() + days * DAY_MS).toISOString();
+    const value = new Date(nodeNow() + days * DAY_MS).toISOString();
     return element("option", { value, selected: days === DEFAULT_DAYS }, `In ${formatCount(days, "day")}`);
   });
 

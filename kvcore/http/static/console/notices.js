@@ -1,31 +1,38 @@
 /**
- * Results and errors of the last action. The next action removes them.
+ * Results and errors of the last action. The next action removes them, but an "Undo" stays until the user has used or
+ * dismissed it. Of several deletions, the bar offers the newest first.
  */
 
 import { Problem, resolveUrl } from "./api.js";
 import { describeCaller, hasScope } from "./caller.js";
-import { byId, element, setChildren } from "./elements.js";
+import { byId, element, ignoreRepeats, setChildren, setText } from "./elements.js";
 import { renderAddresses } from "./format.js";
 
 /** @typedef {import("./elements.js").Child} Child */
+/** @typedef {{text: string, run: () => void}} Undo `text` says what was deleted */
 
 const BUTTON_GAP_PX = 8;
 
 /** For the id of an alert, the check whether its error no longer applies. @type {Map<string, () => boolean>} */
 const obsoleteChecks = new Map();
+/** The oldest first. @type {Undo[]} */
+const undos = [];
 
-/** Check the errors after each edit, and tell the style sheet how much space the result takes. */
+/** Connect the buttons, check the errors after each edit, and tell the style sheet how much space the result takes. */
 export function startNotices() {
   document.addEventListener("input", hideObsoleteErrors);
+  byId("undo").addEventListener("click", ignoreRepeats(() => undos.pop().run()));
+  byId("dismiss").addEventListener("click", ignoreRepeats(() => dismiss(1)));
+  byId("dismiss-all").addEventListener("click", () => dismiss(undos.length));
 
   const bar = byId("result-bar");
   const publishHeight = () => document.documentElement.style.setProperty("--result-height", `${bar.offsetHeight}px`);
   new ResizeObserver(publishHeight).observe(bar);
 }
 
-/** Remove all messages. A result with "Undo" stays until the next result, so the user can look around first. */
+/** Remove all messages, except those with "Undo". */
 export function clearNotices() {
-  if (byId("undo-buttons").hidden) showResult("");
+  if (byId("result").textContent !== undos.at(-1)?.text) showResult("");
   document.querySelectorAll("main [role=alert]").forEach((alert) => {
     setChildren(alert);
     /** @type {HTMLElement} */ (alert).hidden = true;
@@ -36,13 +43,26 @@ export function clearNotices() {
  * Show the result of an action.
  *
  * @param {string} text
- * @param {(() => void) | null} onUndo
+ * @param {(() => void) | null} onUndo must show a result at once
  */
 export function showResult(text, onUndo = null) {
+  if (onUndo !== null) undos.push({ text, run: onUndo });
   byId("result").textContent = text;
-  byId("undo").onclick = onUndo;
-  byId("undo-buttons").hidden = onUndo === null;
+
+  const undoText = undos.at(-1)?.text ?? "";
+  setText(byId("undo-text"), undoText === text ? "" : undoText);
+  byId("undo").setAttribute("aria-describedby", undoText === text ? "result" : "undo-text");
+  byId("undo-buttons").hidden = undos.length === 0;
+  byId("dismiss-all").hidden = undos.length < 2;
+  setText(byId("dismiss-all"), `Dismiss all ${undos.length}`);
   uncoverLastButtons();
+}
+
+/** @param {number} count of the newest undos */
+function dismiss(count) {
+  undos.splice(-count);
+  showResult("");
+  if (undos.length === 0) byId("main").focus({ preventScroll: true }); // the button is gone
 }
 
 /** On a phone, the result lies on top of the page. Scroll if the result covers the buttons at the end of a view. */
@@ -55,17 +75,6 @@ function uncoverLastButtons() {
     const isCovered = bottom > bar.top && top < globalThis.innerHeight;
     if (isCovered) globalThis.scrollBy(0, bottom - bar.top + BUTTON_GAP_PX);
   }
-}
-
-/**
- * Show the result of a task that ran while the user did other things. A result with "Undo" stays beside it.
- *
- * @param {string} text
- */
-export function showBackgroundResult(text) {
-  if (byId("undo-buttons").hidden) showResult(text);
-  else byId("result").prepend(`${text} `);
-  uncoverLastButtons();
 }
 
 /**

@@ -6,6 +6,7 @@
  */
 
 import { request } from "./api.js";
+import { hasPassed } from "./clock.js";
 import { element } from "./elements.js";
 import { FROM_STORE } from "./entries.js";
 import { formatLine } from "./format.js";
@@ -157,7 +158,7 @@ async function readInHalves(listed) {
  */
 function describeProblem({ type }, { expires_at: expiresAt }) {
   if (type.endsWith("unreadable-value")) return { remark: "unreadable" };
-  if (Date.parse(expiresAt) <= Date.now()) return { remark: "expired" };
+  if (hasPassed(expiresAt)) return { remark: "expired" };
   return type.endsWith("key-not-found") ? { remark: "not found" } : null;
 }
 

@@ -43,6 +43,8 @@ export async function showSettings() {
       requestJson("/admin/config", { scope: "admin" }),
       requestJson("/admin/plugins", { scope: "admin" }),
     ]);
+    // Behind a load balancer, each request can reach another node, so the name must come with the settings.
+    setChildren(byId("settings-node"), "the node ", element("strong", {}, settings.node), " at ", ...renderAddresses(settings.address));
     setChildren(byId("settings"), ...createGroups(settings.data));
     setChildren(byId("plugins").tBodies[0], ...plugins.data.map(pluginRow));
     byId("all-settings").hidden = false;

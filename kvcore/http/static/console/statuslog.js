@@ -2,6 +2,7 @@
  * The table of changes in the Status view, such as a replica that has become the master.
  */
 
+import { nodeNow } from "./clock.js";
 import { byId, element } from "./elements.js";
 
 const MAX_CHANGES = 100;
@@ -16,7 +17,7 @@ const MAX_CHANGES = 100;
 export function logChange(name, before, after) {
   if (before === after) return;
 
-  const now = new Date();
+  const now = new Date(nodeNow());
   const time = element("time", { datetime: now.toISOString() }, now.toLocaleTimeString([], { hourCycle: "h23" }));
   const cells = [time, name, `${before} → ${after}`].map((content) => element("td", {}, content));
 

@@ -1,5 +1,9 @@
 /**
  * The token, kept in this tab's session storage, and the dialog that asks for it.
+ *
+ * Nothing that one token has read may reach the next. Keys and values are in many modules, and in responses that are
+ * still on their way, so a change of token loads the page again. The page stays only for the first token, and for a
+ * renewed token with the same name and rights, whose user would otherwise lose an edit at each expiry.
  */
 
 import { byId } from "./elements.js";
@@ -7,80 +11,82 @@ import { byId } from "./elements.js";
 // The path is part of the name, because one host can serve several nodes below different paths.
 const STORAGE_KEY = `kvcore.token:${location.pathname}`;
 
-/** @typedef {(token: string) => Promise<boolean>} IsValid */
+/** @typedef {import("./caller.js").Caller} Caller */
+/**
+ * @typedef {object} Hooks
+ * @property {(token: string) => Promise<Caller | null>} identify null: the token is not valid. Throws if that is unknown.
+ * @property {(caller: Caller) => boolean} ownsPage whether a caller may see all that the page has shown
+ * @property {() => Promise<boolean>} discardEdits false: the user wants to keep editing
+ * @property {() => string} describe says what the current token allows
+ * @property {() => void} onChange called after the user has entered a token for which the page stays
+ */
 
 /** @type {HTMLDialogElement} */
 const dialog = byId("token-dialog");
 /** @type {HTMLInputElement} */
 const field = byId("token");
 
+/** @type {Hooks} */
+let hooks;
+let token = readStoredToken();
 /** @type {Promise<boolean> | null} */
 let pendingPrompt = null;
 
 /** Return the current token, or "". */
 export function currentToken() {
+  return token;
+}
+
+function readStoredToken() {
   return sessionStorage.getItem(STORAGE_KEY) ?? "";
 }
 
 /**
- * Open the dialog, unless it is open already, and return true once the user has entered a valid token.
+ * Open the dialog, unless it is open already. Return true if the page goes on with a valid token.
  *
- * @param {IsValid} isValid
  * @param {string} reason
  */
-export function askForToken(
-  isValid,
-  reason = currentToken() ? "Your token is not valid, or has expired." : "This node requires a token.",
-) {
-  pendingPrompt ??= open(isValid, reason).finally(() => (pendingPrompt = null));
+export function askForToken(reason = token ? "Your token is not valid, or has expired." : "This node requires a token.") {
+  pendingPrompt ??= open(reason).finally(() => (pendingPrompt = null));
   return pendingPrompt;
 }
 
 /**
  * Connect the buttons.
  *
- * @param {IsValid} isValid
- * @param {() => string} describe says what the current token allows
- * @param {() => void} onChange called after the user has entered another token, or removed it
+ * @param {Hooks} callbacks
  */
-export function startToken(isValid, describe, onChange) {
+export function startToken(callbacks) {
+  hooks = callbacks;
   for (const id of ["token-open", "denied-token"])
     byId(id).addEventListener("click", async () => {
-      if (await askForToken(isValid, describe())) onChange();
+      if (await askForToken(hooks.describe())) hooks.onChange();
     });
-  byId("token-remove").addEventListener("click", () => {
-    sessionStorage.removeItem(STORAGE_KEY);
-    document.dispatchEvent(new Event("tokenchange"));
-    // The next view may ask for a token at once, which it can do only after this prompt has ended.
-    void pendingPrompt?.then(onChange);
-    dialog.close();
+  byId("token-form").addEventListener("submit", (/** @type {Event} */ event) => {
+    event.preventDefault();
+    void submit(field.value.trim());
   });
+  byId("token-remove").addEventListener("click", () => void switchToken(""));
   byId("token-cancel").addEventListener("click", () => dialog.close());
   field.addEventListener("input", () => showTokenError(""));
+
+  // "Back" can return to a page that the browser has kept in memory since before a change of token.
+  addEventListener("pageshow", () => {
+    if (readStoredToken() !== token) reload();
+  });
 }
 
 /**
- * @param {IsValid} isValid
  * @param {string} reason
  * @returns {Promise<boolean>}
  */
-function open(isValid, reason) {
+function open(reason) {
   byId("token-reason").textContent = reason;
-  byId("token-remove").hidden = !currentToken();
+  byId("token-remove").hidden = !token;
   showTokenError("");
   field.value = "";
   dialog.returnValue = "";
   dialog.showModal();
-  byId("token-form").onsubmit = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const token = field.value.trim();
-    const error = await validateToken(token, isValid);
-    showTokenError(error);
-    if (error) return;
-    sessionStorage.setItem(STORAGE_KEY, token);
-    document.dispatchEvent(new Event("tokenchange"));
-    dialog.close("valid");
-  };
   return new Promise((resolve) => {
     dialog.addEventListener(
       "close",
@@ -93,20 +99,44 @@ function open(isValid, reason) {
   });
 }
 
+/** @param {string} next */
+async function submit(next) {
+  if (!/^[\x21-\x7e]+$/.test(next)) return showTokenError("A token has ASCII characters only, and no spaces.");
+
+  const caller = await hooks.identify(next).catch((error) => error);
+  if (!dialog.open) return; // the user has cancelled in the meantime
+  if (caller instanceof Error) return showTokenError(`The token could not be checked. ${caller.message}`);
+  if (caller === null) return showTokenError("This token is not valid, or has expired.");
+  if (!hooks.ownsPage(caller)) return switchToken(next);
+
+  token = next;
+  sessionStorage.setItem(STORAGE_KEY, next);
+  document.dispatchEvent(new Event("tokenchange"));
+  dialog.close("valid");
+}
+
 /**
- * Return why a token cannot be used, or "".
+ * Start from an empty page with another token, unless the user wants to keep an edit.
  *
- * @param {string} token
- * @param {IsValid} isValid
+ * @param {string} next "" for no token
  */
-async function validateToken(token, isValid) {
-  if (!/^[\x21-\x7e]+$/.test(token)) return "A token has ASCII characters only, and no spaces.";
-  try {
-    return (await isValid(token)) ? "" : "This token is not valid, or has expired.";
-  } catch {
-    // `isValid` throws only if there is no response.
-    return "The node does not respond. Try again later.";
-  }
+async function switchToken(next) {
+  if (!(await hooks.discardEdits())) return dialog.close();
+
+  if (next) sessionStorage.setItem(STORAGE_KEY, next);
+  else sessionStorage.removeItem(STORAGE_KEY);
+  reload();
+}
+
+function reload() {
+  // The old page stays until the node responds, and for good if the user stops the reload.
+  token = "";
+  dialog.close();
+  document.body.hidden = true;
+  addEventListener("hashchange", () => location.reload());
+
+  history.replaceState(null, "", location.hash.replace(/\?.*/s, "") || "#keys"); // the parameters name keys
+  location.reload();
 }
 
 /** @param {string} error */

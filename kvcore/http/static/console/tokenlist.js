@@ -4,6 +4,7 @@
 
 import { requestJson } from "./api.js";
 import { getCallerName, loadCaller } from "./caller.js";
+import { nodeNow } from "./clock.js";
 import { pollCluster } from "./cluster.js";
 import { confirmAction } from "./confirm.js";
 import { button, byId, element, setChildren, setEmptyState, setText } from "./elements.js";
@@ -160,7 +161,7 @@ function renderExpiry({ expires_at: expiresAt }) {
   if (expiresAt === null) return "never";
 
   const date = new Date(expiresAt);
-  if (date - Date.now() < SOON_MS) return relativeTime(date, { pastText: "expired" });
+  if (date - nodeNow() < SOON_MS) return relativeTime(date, { pastText: "expired" });
   return element("time", { datetime: expiresAt, title: formatDateTime(date) }, date.toLocaleDateString([], { dateStyle: "medium" }));
 }
 

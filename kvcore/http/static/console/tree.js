@@ -14,7 +14,7 @@ import { exportFolder } from "./export.js";
 import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
 import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
-import { showError } from "./notices.js";
+import { hideObsoleteErrors, showError } from "./notices.js";
 import { forgetPreviews, renewPreview } from "./previews.js";
 import { Search } from "./search.js";
 
@@ -45,6 +45,8 @@ class Folder {
     this.cursor = null;
     /** The last name on the listed pages. Items after that name were added because the user opened or wrote them. */
     this.lastName = "";
+    /** The user has checked this folder, and then unchecked an item. The pages that are not listed stay checked. */
+    this.isRestChecked = false;
     /** How many pages the user has asked for. */
     this.pages = 0;
     /** The folder has changed since it was listed. */
@@ -108,7 +110,7 @@ let selectedKey = null;
 /** The name of the row that Tab reaches. */
 let activeName = "";
 /** The keys and folders to delete. A folder stands for everything in it. @type {WeakSet<Item>} */
-let checked = new WeakSet();
+const checked = new WeakSet();
 /** Where a range of checked keys begins. @type {Item | null} */
 let anchor = null;
 /** The item of each link that can be checked. @type {WeakMap<Element, Item>} */
@@ -267,6 +269,7 @@ function updateFolder(folder, key, metadata) {
 function setItem(folder, name, metadata) {
   const item = folder.items.get(name);
   folder.items.set(name, metadata ? Object.assign(item ?? {}, metadata) : (item ?? new Folder(name)));
+  if (item === undefined && folder.isRestChecked) checked.add(folder.items.get(name));
 }
 
 /**
@@ -370,6 +373,7 @@ async function listMore(folder) {
       if (folder.isListed) activeName = [...items.keys()][0] ?? activeName;
       for (const [name, metadata] of items) setItem(folder, name, metadata);
       Object.assign(folder, { cursor, pages: pages + 1, lastName: [...items.keys()].at(-1) ?? folder.lastName });
+      folder.isRestChecked &&= cursor !== null;
     });
   } catch (error) {
     folder.isOpen = false;
@@ -457,6 +461,7 @@ async function reloadFolder(folder) {
     for (const [name, metadata] of items) setItem(folder, name, metadata);
     if (!folder.isListed && (folder === root || folder.isOpen)) byId("list-alert").hidden = true;
     Object.assign(folder, { cursor, pages: folder.pages || 1, lastName: last });
+    folder.isRestChecked &&= cursor !== null;
   } catch (error) {
     folder.isStale = true;
     throw error;
@@ -477,6 +482,18 @@ export function getChecked(folder = root) {
   });
 }
 
+/**
+ * Return the prefix of a folder in which some keys are unchecked, and others are checked but not listed. Or null.
+ *
+ * @returns {string | null}
+ */
+export function findPartlyChecked(folder = root) {
+  if (checked.has(folder)) return null;
+  if (folder.isRestChecked) return folder.prefix;
+  const subfolders = [...folder.items.values()].filter((item) => item instanceof Folder);
+  return subfolders.map((subfolder) => findPartlyChecked(subfolder)).find((prefix) => prefix !== null) ?? null;
+}
+
 /** Return the keys that have a row with a checkbox. */
 function shownKeys() {
   const items = rows().flatMap((row) => rowItems.get(row) ?? []);
@@ -490,7 +507,7 @@ function shownKeys() {
  */
 function checkAll(isChecked) {
   if (isChecked) shownKeys().forEach((item) => checked.add(item));
-  else checked = new WeakSet();
+  else uncheck(root);
   render();
 }
 
@@ -515,11 +532,17 @@ function toggleChecked(link, isRange) {
 /** @param {Item} item */
 function uncheck(item) {
   // If a folder that contains the item is checked, check the folder's items instead, so that this item can be left out.
-  for (const folder of getPath(item instanceof Folder ? item.prefix : item.key))
-    if (folder !== item && checked.delete(folder)) folder.items.forEach((child) => checked.add(child));
+  for (const folder of getPath(item instanceof Folder ? item.prefix : item.key)) {
+    if (folder === item || !checked.delete(folder)) continue;
+    folder.items.forEach((child) => checked.add(child));
+    folder.isRestChecked = folder.cursor !== null;
+  }
+
   const clear = (/** @type {Item} */ each) => {
     checked.delete(each);
-    if (each instanceof Folder) each.items.forEach(clear);
+    if (!(each instanceof Folder)) return;
+    each.isRestChecked = false;
+    each.items.forEach(clear);
   };
   clear(item);
 }
@@ -531,7 +554,7 @@ function uncheck(item) {
  * @param {boolean} isFolderChecked
  */
 function markChecked(folder, isFolderChecked) {
-  let hasChecked = false;
+  let hasChecked = folder.isRestChecked;
   for (const item of folder.items.values()) {
     const isChecked = isFolderChecked || checked.has(item);
     const isMixed = item instanceof Folder && markChecked(item, isChecked);
@@ -548,7 +571,7 @@ function renderHead() {
   const isAll = keys.length > 0 && keys.every((item) => rowCache.get(item)?.children[0].ariaChecked === "true");
   Object.assign(byId("check-all"), { checked: isAll, indeterminate: count > 0 && !isAll });
   byId("check-all").disabled = count === 0 && keys.length === 0;
-  setText(byId("checked-count"), count === 0 ? "" : `${count} selected`);
+  setText(byId("checked-count"), count === 0 ? "" : `${count}${findPartlyChecked() === null ? "" : "+"} selected`);
   byId("delete-checked").hidden = count === 0;
   byId("tree-columns").hidden = count > 0;
   byId("tree-head").hidden = root.items.size === 0;
@@ -600,6 +623,7 @@ function render() {
   // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
   if (hadFocus) (root.isEmpty ? byId("search-text") : current)?.focus({ preventScroll: true });
   renderNote();
+  hideObsoleteErrors();
   byId("search-stale").hidden = !search?.isStale;
   byId("view-keys").classList.toggle("no-keys", root.isEmpty && search === null);
 }

@@ -6,9 +6,11 @@
  */
 
 import { Problem } from "./api.js";
-import { byId, element } from "./elements.js";
+import { hasPassed } from "./clock.js";
+import { confirmAction } from "./confirm.js";
+import { button, byId, element } from "./elements.js";
 import { undoDeletion, writeEntry } from "./entries.js";
-import { formatCount, formatKey } from "./format.js";
+import { formatCount, formatKey, formatSentence } from "./format.js";
 import { clearNotices, showError, showResult } from "./notices.js";
 import { focusTree, reloadTree, resetTree } from "./tree.js";
 
@@ -38,17 +40,21 @@ export function offerUndo(text, deleted) {
 export async function undo(deleted) {
   const rest = [...deleted];
   const lines = [];
-  let [restored, skipped] = [0, 0];
+  let [restored, restoredBefore, skipped] = [0, 0, 0];
+  /** The deletions with covered keys, and the later deletions that cover them. @type {Set<string>} */
+  const overlapping = new Set();
   let failure = null;
   clearNotices();
   showResult("Restoring…");
   try {
     for (; rest.length > 0; rest.shift()) {
       for await (const page of typeof rest[0] === "string" ? undoDeletion(rest[0]) : [await writeBack(rest[0])]) {
-        restored += page.restored + page.already_restored;
+        restored += page.restored;
+        restoredBefore += page.already_restored;
         skipped += page.skipped;
-        for (const { key, reason, detail } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
-          lines.push(`${formatKey(key)}: ${REASONS[reason] ?? detail}`);
+        for (const { key, reason, detail, covered_by: laterId } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
+          lines.push(`${formatKey(key)}: ${laterId ? "A later deletion covers it." : formatSentence(detail) || REASONS[reason]}`);
+        for (const { covered_by: laterId } of page.skipped_keys) if (laterId) overlapping.add(laterId).add(rest[0]);
         showResult(`Restoring… ${formatCount(restored, "key")} so far.`);
       }
     }
@@ -61,21 +67,29 @@ export async function undo(deleted) {
   const report = [
     skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
     lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
+    overlapping.size > 0 ? button("Undo the later deletion too", () => void undoNewestFirst([...overlapping])) : null,
   ];
   const isInList = !byId("view-deletions").hidden;
   const alertId = isInList ? "deletions-alert" : "delete-alert";
   // The other alert is above the tree, which another view or an open key can hide.
   if ((failure || skipped > 0) && !isInList && !byId("browser").checkVisibility()) await showTreeView();
   const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
-  offerUndo(`Restored ${formatCount(restored, "key")}.${advice}`, rest);
+  const remark = restoredBefore > 0 ? ` An earlier undo had restored ${formatCount(restoredBefore, "key")}.` : "";
+  offerUndo(`Restored ${formatCount(restored, "key")}.${remark}${advice}`, rest);
   if (failure) showError(alertId, failure, ...report);
-  else if (skipped > 0) showError(alertId, report[0], report[1]);
+  else if (skipped > 0) showError(alertId, ...report);
   document.dispatchEvent(new Event("keysrestored"));
   if (byId("view-keys").hidden) resetTree();
   else await reloadTree();
   if (rest.length > 0) byId("undo").focus();
   else if (isInList) byId("reload-deletions").focus();
   else if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
+}
+
+/** @param {string[]} ids of deletions by prefix, which sort by time */
+async function undoNewestFirst(ids) {
+  const text = "This also restores all keys of the later deletion, which somebody else may have wanted to delete.";
+  if (await confirmAction("Restore", text)) await undo(ids.sort().reverse());
 }
 
 /** Go to the tree. Resolves after the view has changed, because that change removes all messages. */
@@ -99,12 +113,12 @@ async function writeBack(entry) {
     skipped: 1,
     skipped_keys: [{ key: entry.key, reason, detail }],
   });
-  if (entry.expires_at !== null && Date.parse(entry.expires_at) <= Date.now()) return skip("expired");
+  if (hasPassed(entry.expires_at)) return skip("expired");
   try {
     await writeEntry(entry, { isNew: true });
   } catch (error) {
     if (!(error instanceof Problem) || ![400, 412, 413, 422].includes(error.status)) throw error;
-    return skip(error.status === 412 ? "changed" : "refused", error.detail);
+    return error.status === 412 ? skip("changed") : skip("refused", error.message);
   }
   return { restored: 1, already_restored: 0, skipped: 0, skipped_keys: [] };
 }

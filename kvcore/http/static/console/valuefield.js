@@ -141,6 +141,11 @@ function applyMediaType() {
   showTools();
 }
 
+/** Put the focus into the value. */
+export function focusValue() {
+  editor.focus();
+}
+
 /**
  * Allow or forbid edits of the values that are shown from now on.
  *
@@ -248,7 +253,7 @@ function needsJson() {
  * Return the syntax error of a text that must be JSON and is probably a mistake, or null.
  *
  * That includes words that replace another kind of JSON value, and words such as `False`: if that silently became a
- * string, a program would take the flag for true.
+ * string, a program would take the flag for true. It also includes no text at all, which would become an empty string.
  *
  * @returns {string | null}
  */
@@ -260,7 +265,7 @@ export function findSyntaxError() {
     JSON.parse(text);
   } catch (error) {
     const changesKind = isJson(originalText) && typeof JSON.parse(originalText) !== "string";
-    const isMistyped = looksLikeJson(text) || MISTYPED_LITERAL.test(text);
+    const isMistyped = text.trim() === "" || looksLikeJson(text) || MISTYPED_LITERAL.test(text);
     if (isMistyped || changesKind || isReplaced) return /** @type {Error} */ (error).message;
   }
   return null;

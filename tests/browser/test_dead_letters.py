@@ -1,0 +1,98 @@
+"""Dead letters: one action for one tap, on the letter that the user means."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from playwright.sync_api import Route, expect
+
+from kvcore.client import Client
+from tests.browser.console import PHONE, ConsoleFactory, get_text
+from tests.support.poison_node import PoisonNode, poison_node
+
+pytestmark = pytest.mark.slow
+
+KEYS: Final = ["orders/c", "orders/a", "orders/" + "b" * 80]
+
+
+@pytest.fixture
+def letters_node(tmp_path: Path) -> Iterator[PoisonNode]:
+    """Provide a node with three dead letters."""
+    with poison_node(tmp_path) as node:
+        for key in KEYS:
+            node.dead_letter(key, 1, "the value violates the constraint total_is_positive")
+        yield node
+
+
+@pytest.mark.parametrize("is_slow", [True, False], ids=["slow node", "quick node"])
+def test_a_double_tap_replays_one_letter(open_console: ConsoleFactory, letters_node: PoisonNode, is_slow: bool) -> None:
+    """After a quick response, the second tap meets the button of the next letter."""
+    console = open_console(letters_node.url, "dead-letters")
+    page, replay = console.page, console.button("Replay").first
+    requests: list[str] = []
+    page.on("request", lambda request: requests.append(request.url) if request.method == "POST" else None)
+
+    if is_slow:
+        with console.delay_responses("/admin/dead-letters/replay"):
+            replay.click()
+            replay.click()
+    else:
+        replay.click()
+        expect(page.get_by_role("rowheader")).to_have_count(2)
+        replay.dispatch_event("click", {"detail": 2})
+    expect(console.result).to_contain_text("Replayed 1 dead letter.")
+    console.press("Reload")
+    expect(page.get_by_role("rowheader")).to_have_text(KEYS[1:])
+    assert len(requests) == 1
+
+
+def test_a_replay_brings_back_a_deleted_key_only_on_request(
+    open_console: ConsoleFactory, letters_node: PoisonNode
+) -> None:
+    """The skipped letter is counted and named, and stays in the list."""
+    with Client(letters_node.url) as client:
+        client.delete_prefix(KEYS[1])
+        console = open_console(letters_node.url, "dead-letters")
+        console.page.get_by_label("Select all").check()
+        console.press("Replay selected")
+        expect(console.result).to_have_text("Replayed 2 dead letters.")
+        expect(console.alert).to_contain_text("Skipped 1 dead letter")
+        expect(console.alert.get_by_role("listitem")).to_have_text([f"{KEYS[1]}: The key was deleted since."])
+        expect(console.page.get_by_role("rowheader")).to_have_text([KEYS[1]])
+        assert get_text(client, KEYS[1]) is None
+
+    console.press("Replay anyway")
+    expect(console.result).to_have_text("Replayed 1 dead letter.")
+    expect(console.page.get_by_role("rowheader")).to_have_count(0)
+
+
+def test_a_discard_names_the_key_and_keeps_the_order(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """RabbitMQ moves the letters that were read to the end of its queue."""
+
+    def reverse(route: Route) -> None:
+        document: Any = route.fetch().json()
+        route.fulfill(json={"data": document["data"][::-1]})
+
+    console = open_console(letters_node.url, "dead-letters")
+    expect(console.page.get_by_role("rowheader")).to_have_text(KEYS)
+    console.page.route("**/admin/dead-letters?*", reverse)
+    console.button("Discard").nth(1).click()
+    expect(console.dialog("Discard").get_by_role("listitem")).to_have_text([KEYS[1]])
+    console.confirm("Discard")
+    expect(console.page.get_by_role("rowheader")).to_have_text([KEYS[0], KEYS[2]])
+
+
+@pytest.mark.parametrize("width", [320, 390, 768])
+def test_the_buttons_fit_a_small_screen(open_console: ConsoleFactory, letters_node: PoisonNode, width: int) -> None:
+    """So does the letter that "Show" opens."""
+    console = open_console(letters_node.url, "dead-letters", **PHONE | {"viewport": {"width": width, "height": 900}})
+    expect(console.button("Show")).to_have_count(3)
+    for button in console.page.get_by_role("table").get_by_role("button").all():
+        expect(button).to_be_in_viewport(ratio=1)
+
+    console.page.set_viewport_size({"width": width, "height": 600})
+    console.button("Show").first.tap()
+    expect(console.page.get_by_role("group", name="Value")).to_be_in_viewport(ratio=1)
