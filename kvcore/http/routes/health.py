@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from litestar import Controller
-from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
 
 from kvcore.errors import UnavailableError
 from kvcore.http.endpoint import endpoint
@@ -100,8 +100,8 @@ class HealthController(Controller):
         "GET", "/metrics", operation_id="getMetrics", access="token", open_if="open_metrics", responses={200: str}
     )
     async def metrics(self, metrics_page: MetricsPage) -> Response:
-        """Return the metrics in the Prometheus text format."""
-        return make_response(await metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
+        """Return the metrics in the Prometheus text format 0.0.4, which every scraper accepts."""
+        return make_response(await metrics_page.render(), CONTENT_TYPE_PLAIN_0_0_4.encode(), NO_STORE)
 
 
 class ClusterMetricsController(Controller):

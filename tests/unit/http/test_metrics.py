@@ -34,6 +34,14 @@ async def test_clients_cannot_create_series() -> None:
         assert series[0] == series[1]
 
 
+async def test_every_scraper_gets_the_oldest_text_format() -> None:
+    """A scraper may refuse a newer format that it has not asked for."""
+    async with serve_node() as (_, client):
+        for accept in ("*/*", "text/plain;version=0.0.4", "application/openmetrics-text;version=1.0.0,*/*;q=0.1"):
+            response = await client.get("/metrics", headers={"Accept": accept})
+            assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
+
+
 async def test_the_hit_rate_counts_missing_keys_too() -> None:
     """That a key does not exist is cached like any other result."""
     async with serve_node() as (_, client):
