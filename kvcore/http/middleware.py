@@ -75,7 +75,7 @@ class Middleware:
         """Serve one HTTP request. kvcore supports no other type of scope."""
         started_at = time.perf_counter()
         scope = self._prepare_scope(server_scope)
-        request_id, span = self._begin_trace(server_scope)
+        request_id, span = self._begin_trace(server_scope, scope["method"])
         sender = _Sender(server_scope, send, request_id, self.cors.get_headers(scope))
 
         requester = scope.get(REQUESTER)
@@ -129,7 +129,7 @@ class Middleware:
                 return scope | {"method": "GET", IS_HEAD: True}
         return scope | {"method": "GET"} if is_options_check(scope) else scope
 
-    def _begin_trace(self, scope: Any) -> tuple[bytes, Span | None]:
+    def _begin_trace(self, scope: Any, routed_method: str) -> tuple[bytes, Span | None]:
         """Put the id and the trace of a request into `REQUEST_CONTEXT`. Return the id, and a span if it is sampled."""
         request_id = self.monitor.request_id(dict(scope["headers"]).get(b"x-request-id"))
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
@@ -142,7 +142,11 @@ class Middleware:
             if is_sampled:
                 method = scope["method"][:_MAX_METHOD_CHARS]
                 parents = (traceparent,) if traceparent else ()
-                span = self._tracer.begin(method, "server", parents, {"http.request.method": method})
+                # The conventions of OpenTelemetry also ask for `url.path`, but a path can contain a key.
+                attributes = {"http.request.method": method, "url.scheme": scope.get("scheme", "http")}
+                if route := self._routes.find_template(routed_method, scope["path"]):
+                    attributes["http.route"] = route
+                span = self._tracer.begin(method, "server", parents, attributes)
                 traceparent = span.traceparent
             else:
                 traceparent = traceparent or new_traceparent()  # the log lines of the request still get a trace id

@@ -72,6 +72,14 @@ class RouteTable:
         handlers = self.find(path)
         return handlers.get(method) or handlers.get(_ANY_METHOD)
 
+    def find_template(self, method: str, path: str) -> str | None:
+        """Return the path of a request's route, such as `/kv/{key}`, or None if the request has no route."""
+        if self.find_handler(method, path) is None:
+            return None
+        if path == KEY_PATH:
+            return RAW_PREFIX + "{key}"
+        return self._route(path, method)[4]
+
     def respond_without_handler(self, method: str, path: str) -> Response:
         """Return the response to a request that has no handler: 404, 405, or the methods of the path for OPTIONS."""
         if len(path) > _MAX_PATH_CHARS:
@@ -115,4 +123,8 @@ class RouteTable:
         return handlers
 
     def _get_handler(self, path: str, method: Any) -> BaseRouteHandler:
-        return self._router.handle_routing(path=normalize_path(path), method=method)[1]
+        return self._route(path, method)[1]
+
+    def _route(self, path: str, method: Any) -> tuple[Any, BaseRouteHandler, str, Any, str]:
+        """Return the application, the handler, the rest of the path, its parameters, and its template."""
+        return self._router.handle_routing(path=normalize_path(path), method=method)

@@ -38,6 +38,7 @@ class OtelSpan:
         if self._span.is_recording():
             self._span.set_attributes(attributes)
             if failure:
+                self._span.set_attribute("error.type", failure)
                 self._span.set_status(Status(StatusCode.ERROR, failure))
         self._span.end()
 

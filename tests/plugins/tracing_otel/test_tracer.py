@@ -32,6 +32,11 @@ OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
 NOT_SAMPLED = f"00-{'e5' * 16}-{'f6' * 8}-00"
 
 
+def get_texts(span: Any) -> dict[str, str]:
+    """Return the attributes of a span. Those that are no text are empty."""
+    return {attribute.key: attribute.value.string_value for attribute in span.attributes}
+
+
 class Collector:
     """Receives spans by OTLP over HTTP, and responds with `status`."""
 
@@ -104,6 +109,7 @@ async def test_a_span_has_a_parent_links_attributes_and_a_status(collector: Coll
     assert attributes == {"count": 2, "done": "yes"}
     assert good.status.code == 0
     assert (bad.status.code, bad.status.message) == (2, "UnavailableError")
+    assert get_texts(bad) == {"error.type": "UnavailableError"}
     assert not bad.parent_span_id
     assert bad.trace_id != good.trace_id
 
@@ -192,6 +198,30 @@ async def test_a_write_is_one_trace(collector: Collector, ack: str, steps: list[
     assert spans["store.apply"].parent_span_id == spans[steps[-1] if steps else "PUT"].span_id
     assert collector.resources[0]["service.name"] == "kvcore"
     assert collector.resources[0]["service.instance.id"] == node.tag
+
+
+async def test_a_server_span_has_its_route_and_no_key(collector: Collector) -> None:
+    """A request that has no route gets none, because its path could be anything."""
+    requests = {
+        ("GET", "/kv/private"): "/kv/{key}",
+        ("HEAD", "/kv/private/a"): "/kv/{key}",
+        ("DELETE", "/kv?key=private"): "/kv",
+        ("GET", "/admin/dead-letters/private"): "/admin/dead-letters/{id}",
+        ("GET", "/docs/assets/private"): "/docs/assets/{file_path}",
+        ("GET", "/private"): None,
+        ("POST", "/keys?prefix=private"): None,
+    }
+    plugins = load_plugins()
+    async with open_node(resolve(plugins, environment={}, flags=flags(collector.endpoint)), plugins) as node:
+        transport = httpx.ASGITransport(app=build_app(node, plugins))  # type: ignore[arg-type]  # Litestar's message types are narrower
+        async with httpx.AsyncClient(transport=transport, base_url="https://localhost") as client:
+            for method, target in requests:
+                await client.request(method, target, headers={"traceparent": SAMPLED})
+
+    spans = [get_texts(span) for span in collector.spans if span.kind == span.SPAN_KIND_SERVER]
+    assert [span.get("http.route") for span in spans] == list(requests.values())
+    assert {span["url.scheme"] for span in spans} == {"https"}
+    assert "private" not in str(collector.spans)
 
 
 async def test_sends_headers_and_never_logs_them(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:
