@@ -188,6 +188,16 @@ def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
     assert documented - {re.findall("/[a-z]*", path)[0] for path in routed} == {"/admin", "/metrics"}
 
 
+def test_cockroachdb_is_spread_and_leaves_room_for_its_version_check() -> None:
+    """The operator's job gets the rules of the servers, so no rule may keep it out of every zone that has a server."""
+    cluster = yaml.safe_load((ROOT / "deploy/kubernetes/servers/cockroachdb.yaml").read_text(encoding="utf-8"))["spec"]
+    assert "affinity" not in cluster
+    (rule,) = cluster["topologySpreadConstraints"]
+    assert rule["topologyKey"] == "topology.kubernetes.io/zone"
+    assert rule["whenUnsatisfiable"] == "DoNotSchedule"
+    assert "TopologySpreadRules=true" in (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8")
+
+
 def test_the_images_of_redis_have_the_fixes_of_2026() -> None:
     """Redis and Sentinel have one version, which the guide names. Releases of 8.6 before 8.6.6 have known flaws."""
     manifest = (ROOT / "deploy/kubernetes/servers/redis.yaml").read_text(encoding="utf-8")

@@ -16,10 +16,11 @@ spec:
   resources:
     requests: {cpu: "2", memory: 8Gi}
     limits: {cpu: "2", memory: 8Gi}
-  # Needs the operator's feature gate AffinityRules.
-  affinity:
-    podAntiAffinity:
-      requiredDuringSchedulingIgnoredDuringExecution:
-        - topologyKey: topology.kubernetes.io/zone
-          labelSelector:
-            matchLabels: {app.kubernetes.io/instance: cockroachdb}
+  # Needs the operator's feature gate TopologySpreadRules. A required anti-affinity would block each update, because
+  # the job that checks a new image gets these rules too, and would find no zone without a server.
+  topologySpreadConstraints:
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: DoNotSchedule
+      labelSelector:
+        matchLabels: {app.kubernetes.io/instance: cockroachdb}
