@@ -97,7 +97,7 @@ def _digest(*values: object) -> str:
 
 
 def _is_own(folder: Path) -> bool:
-    if folder.is_symlink():  # an earlier run has linked to /var/tmp, where anybody can create the target again
+    if folder.is_symlink():  # the link may lead to /var/tmp, where anybody can create the target again
         return False
     return folder.is_relative_to(_ROOT) or folder.lstat().st_uid == os.geteuid()
 

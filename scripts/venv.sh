@@ -205,11 +205,7 @@ is_vacant() {
 }
 
 is_our_venv() {
-    [ ! -L "$1" ] || return 1
-    [ ! -e "$1/created-by-kvcore" ] || return 0
-
-    # Releases up to 0.4.0 left only their stamps, which they also wrote into the environments of uv and conda.
-    grep -qs ' constraints\.txt$' "$1"/installed* && grep -qs '^command = .* -m venv ' "$1/pyvenv.cfg"
+    [ ! -L "$1" ] && [ -e "$1/created-by-kvcore" ]
 }
 
 # Create a virtual environment at $1. The marker comes first, so that the next start can finish an interrupted creation.

@@ -37,7 +37,7 @@ services:
     tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:uid=999,gid=999,size=1m"]
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.61"}
-    # Wait for the script itself, because a stack from 0.1.0 has /config/ready before `setup` has added the script.
+    # Wait for the script itself, because an existing volume can have /config/ready before `setup` has added the script.
     entrypoint: [sh, -c, 'until [ -e "$$1" ]; do sleep 1; done; exec sh "$$@"', wait, /config/scripts/postgresql.sh]
     command: [postgres, -c, max_connections=200] # 8 connections for each node and worker
     volumes: ["config:/config:ro", "database-secrets:/run/secrets:ro", "postgresql:/var/lib/postgresql"]

@@ -39,7 +39,7 @@ def check_token_name(name: str) -> None:
 def check_name_is_no_secret(name: str) -> None:
     """Raise `ValueError` if a name contains a token, because names appear in logs and URLs.
 
-    This is not a part of `check_token_name`, because a token file of 0.1.0 with such a name must stay valid.
+    This is not a part of `check_token_name`, because an existing token file with such a name must stay valid.
     """
     if re.search(_TOKEN, name):
         raise ValueError(

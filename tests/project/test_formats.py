@@ -108,7 +108,7 @@ def test_reads_reports() -> None:
 
 
 def test_reads_the_stored_tokens() -> None:
-    """This is the row of 0.2, with a field of a later release."""
+    """The row has a field that this release does not know."""
     row = b"\x91\x98\xa4shop\xc4\x20%b\x91\xa4read\x91\xa5shop/\x09\x07\xa3ada\xc0" % bytes(32)
     token = TokenRecord("shop", bytes(32), ("read",), ("shop/",), expires_at_ms=9, created_at_ms=7, created_by="ada")
     assert decode_row(Entry(ENTRY.version, row)).tokens == (token,)

@@ -57,7 +57,7 @@ The tier may then have replied in time, so such a timeout does not count as an o
 _SLOW_PING_S: Final = 0.1
 """After this time, the health check tries a read without waiting for the end of the store's ping."""
 READS_ONLY: Final = "writes are refused by the store, although it serves reads"
-"""Begins the `detail` of such a store. Nodes of 0.3 recognize this sentence: see `kvcore.node.cluster.causes`."""
+"""Begins the `detail` of such a store."""
 
 B = TypeVar("B")
 P = ParamSpec("P")

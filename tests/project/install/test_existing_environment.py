@@ -134,11 +134,10 @@ def test_anything_else_is_refused(script: Script, kind: str) -> None:
     assert not os.path.lexists(place)
 
 
-@pytest.mark.parametrize("marker", ["created-by-kvcore", "installed", "installed-embedded,deploy"])
-def test_our_environment_is_repaired_in_place(script: Script, marker: str) -> None:
-    """The user's additions stay, also in an environment that an earlier release has created."""
+def test_our_environment_is_repaired_in_place(script: Script) -> None:
+    """The user's additions stay."""
     venv.create(script.environment, symlinks=True)
-    (script.environment / marker).write_text(STAMP)
+    (script.environment / "created-by-kvcore").touch()
     (script.environment / "bin/activate").write_text("mine")
     library = script.add_pip()
     script.break_python()
