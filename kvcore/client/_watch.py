@@ -6,7 +6,8 @@ from itertools import count
 from msgspec.structs import replace
 
 from kvcore.client._arguments import build_query, to_int, to_str, to_whole_seconds
-from kvcore.client._responses import ReceivedResponse, json_parser, parse_retry_after
+from kvcore.client._pages import parse_change_page
+from kvcore.client._responses import ReceivedResponse, parse_retry_after
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retries, Steps, backoff_s
 from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
@@ -30,7 +31,7 @@ def build_changes_call(
     return Call(
         method="GET",
         target=f"/changes{query}",
-        parse=json_parser(ChangePage),
+        parse=parse_change_page,
         wait_s=max(wait_s, 0),
         is_long_poll=wait_s > 0,
     )

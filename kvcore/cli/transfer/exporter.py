@@ -198,7 +198,7 @@ def _export(
 def _export_line(client: Client, entry: ListedKey, summary: ExportSummary) -> bytes | None:
     """Return a key as a line, or None if it is unreadable or was deleted since it was listed."""
     value = entry.value
-    if value is None or len(value.data) != entry.size_bytes:  # a listing leaves out white space around JSON
+    if value is None or len(value.data) != entry.size_bytes:  # a proxy may have formatted the JSON
         try:
             value = client.get(entry.key, from_store=True)
         except (UnreadableValueError, KeyTooLongError) as error:

@@ -25,6 +25,7 @@ from kvcore.client._batch_operations import (
 from kvcore.client._batches import BatchSender
 from kvcore.client._operations.one_key import MAX_WAIT_S, OneKeyOperations
 from kvcore.client._operations.writes import build_write, resolve_idempotency_key
+from kvcore.client._pages import parse_key_page
 from kvcore.client._responses import ReceivedResponse, json_parser
 from kvcore.client._retry import Call, Steps
 from kvcore.client._watch import build_changes_call
@@ -173,7 +174,7 @@ class ManyKeysOperations(OneKeyOperations):
             values="true" if values else None,
         )
 
-        steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
+        steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=parse_key_page))
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
     def delete_prefix(

@@ -231,8 +231,9 @@ def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> 
     assert [file.stat().st_mode & 0o077 for file in tmp_path.iterdir()] == [0]
 
 
-def test_white_space_around_json_is_kept(node: MemoryNode) -> None:
-    """A listing does not have it, so the value is read again; a key that is deleted meanwhile is left out."""
+def test_white_space_around_json_is_kept(node: MemoryNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a listing has lost it, the value is read again; a key that is deleted meanwhile is left out."""
+    monkeypatch.setattr("kvcore.client._pages._restore_value", lambda item, text: item)
     node.put("k/00001", b" 1\n")
     node.put("k/00002", b"\t2")
     node.on_request = lambda request: (
