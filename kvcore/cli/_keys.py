@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
 from kvcore.cli._connection import Connection, connected, format_error
+from kvcore.cli._formatting import format_metadata, format_value, format_value_line
+from kvcore.cli._input import guess_media_type, hint_at_json_value, parse_value, read_file, refuse_json_literal
 from kvcore.cli._options import (
     Ack,
     IdempotencyKey,
@@ -22,7 +22,6 @@ from kvcore.cli._options import (
     check_conditions,
     check_version,
     describe_write,
-    looks_like_literal,
     parse_ttl,
     prefix_flag,
     read_key,
@@ -34,8 +33,6 @@ from kvcore.cli._output import (
     ExitCode,
     ValueFile,
     format_key,
-    format_table,
-    format_text,
     hint_at_pattern,
     hint_at_prefix,
     print_message,
@@ -46,10 +43,9 @@ from kvcore.cli._output import (
 )
 from kvcore.cli._prefixes import delete_prefix
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
-from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
-    from kvcore.client import Client, ListedKey, Value, Written
+    from kvcore.client import Client, Value, Written
 
 T = TypeVar("T")
 
@@ -131,7 +127,7 @@ def get(
     with connection.open() as client:
         if head:
             entry = _exit_if_missing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
-            show(entry, _format_metadata(entry), as_json=as_json)
+            show(entry, format_metadata(entry), as_json=as_json)
             return
 
         if version is None:
@@ -208,11 +204,11 @@ def put(
         refuse_options("it cannot be used with --text-value", json_value=json_value, file=file)
     check_conditions(if_match, if_none_match)
 
-    data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
+    data = parse_value(value or "", connection, json_value=json_value) if file is None else read_file(file, connection)
     if isinstance(data, str) and not text_value:
-        _refuse_json_literal(data)
+        refuse_json_literal(data)
     if file is not None and media_type is None:
-        media_type = _guess_media_type(file, data)
+        media_type = guess_media_type(file, data)
 
     effective_key, unknown_outcome_hint = resolve_idempotency_key(
         idempotency_key, is_needed=if_match is not None or if_none_match
@@ -231,7 +227,7 @@ def put(
 
     show(*describe_write(result, "stored"), as_json=as_json)
     if isinstance(data, str) and not text_value:
-        _hint_at_json_value(data)
+        hint_at_json_value(data)
 
 
 @connected
@@ -297,7 +293,7 @@ def _show_value(key: str, value: Value, output: Path | None, *, as_json: bool) -
     if output:
         save_value(output, value.data)
     elif as_json or value.is_json:
-        show({"key": key, **value_to_dict(value)}, _format_value(value), as_json=as_json)
+        show({"key": key, **value_to_dict(value)}, format_value(value), as_json=as_json)
     else:
         write_value(value.data)
 
@@ -335,7 +331,7 @@ def _show_values(values: Iterable[tuple[str, Value]]) -> int:
     total = 0
     for key, value in values:
         total += 1
-        show(None, f"{format_key(key)}\t{_format_value_line(value)}", as_json=False)
+        show(None, f"{format_key(key)}\t{format_value_line(value)}", as_json=False)
     return total
 
 
@@ -422,110 +418,3 @@ def _exit_if_missing(key: str, result: T | None) -> T:
         _print_missing(key)
         raise typer.Exit(ExitCode.NOT_FOUND)
     return result
-
-
-def _format_metadata(entry: ListedKey) -> str:
-    rows = [
-        ("version", entry.version),
-        ("size", f"{entry.size_bytes:,} bytes"),
-        ("media type", entry.media_type),
-        ("expires at", entry.expires_at.isoformat() if entry.expires_at else "never"),
-    ]
-    return format_table(rows)
-
-
-def _format_value(value: Value) -> str:
-    """Return a JSON string as its text, and other JSON unchanged."""
-    import msgspec
-
-    try:
-        return json_decoder(str).decode(value.data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return value.data.decode(errors="backslashreplace")
-
-
-def _format_value_line(value: Value) -> str:
-    """Return a value on one line. Text is quoted if necessary, and binary data is only described."""
-    import msgspec
-
-    try:
-        if value.is_json and not value.data.lstrip().startswith(b'"'):
-            return msgspec.json.format(value.data, indent=-1).decode()
-        return format_text(_format_value(value) if value.is_json else value.data.decode())
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return f"({len(value.data):,} bytes of {value.media_type})"
-
-
-def _parse_value(text: str, *, json_value: bool) -> Any:
-    """Return the value to store: a string, or JSON as it was written."""
-    import msgspec
-
-    data = sys.stdin.buffer.read() if text == "-" else text.encode()
-    try:
-        if json_value:
-            json_decoder().decode(data)
-            return msgspec.Raw(data)
-        return data.decode()
-    except UnicodeDecodeError as error:
-        raise typer.BadParameter(f"this is not valid UTF-8: {error}", param_hint="VALUE") from None
-    except (msgspec.DecodeError, RecursionError) as error:
-        advice = "Write true, false or null" if looks_like_literal(text) else "If it is text, leave out --json-value"
-        message = f"{error}. {advice}"
-        raise typer.BadParameter(message, param_hint="VALUE") from None
-
-
-def _refuse_json_literal(text: str) -> None:
-    """Refuse true, false and null in any case, because a program that reads the string "false" takes it for true."""
-    word = text.strip()
-    if word.lower() in ("true", "false", "null"):
-        raise typer.BadParameter(
-            f'to store the JSON value, write `{word.lower()} --json-value`. To store the string "{word}", which'
-            " programs take for true, add --text-value",
-            param_hint="VALUE",
-        )
-
-
-def _hint_at_json_value(text: str) -> None:
-    """Print a hint if text looks like JSON."""
-    import msgspec
-
-    with suppress(msgspec.DecodeError, RecursionError):
-        json_decoder().decode(text.encode())
-        print_message("the value was stored as a string. To store a number or other JSON, add --json-value")
-        return
-
-    if looks_like_literal(text):
-        print_message(
-            "the value was stored as a string. To store JSON, write true, false or null, and add --json-value"
-        )
-    elif text.startswith(("{", "[")) and text.endswith(("}", "]")):
-        print_message("the value was stored as a string. To store JSON, correct its syntax, and add --json-value")
-
-
-def _read_file(file: str) -> bytes:
-    if file == "-":
-        return sys.stdin.buffer.read()
-    try:
-        return Path(file).read_bytes()
-    except OSError as error:
-        raise typer.BadParameter(f"cannot read {file}: {error.strerror}", param_hint="--file") from None
-
-
-def _guess_media_type(file: str, data: bytes) -> str | None:
-    """Return the media type that the extension of a file stands for, or None."""
-    from mimetypes import MimeTypes
-
-    from kvcore.model import JSON
-    from kvcore.wire.validation.strict_json import check_json
-
-    # A new instance has only Python's own table, so the result does not depend on the files of this machine.
-    _, standard_types = MimeTypes().types_map
-    media_type = standard_types.get(Path(file).suffix.lower())
-
-    if media_type == JSON:
-        try:
-            check_json(data)
-        except KvcoreError as error:
-            message = f"{error}. To store the file as it is, add --media-type application/octet-stream"
-            raise typer.BadParameter(message, param_hint="--file") from None
-    return media_type

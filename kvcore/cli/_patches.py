@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Final
@@ -11,6 +10,7 @@ import msgspec
 import typer
 
 from kvcore.cli._connection import Connection, connected
+from kvcore.cli._input import read_argument
 from kvcore.cli._options import (
     IdempotencyKey,
     IfMatch,
@@ -103,7 +103,7 @@ def merge(
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
     """
     try:
-        document = json_decoder(msgspec.Raw).decode(sys.stdin.buffer.read() if patch == "-" else patch)
+        document = json_decoder(msgspec.Raw).decode(read_argument(patch, connection, param_hint="PATCH"))
     except (msgspec.DecodeError, RecursionError) as error:
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
     if not _is_object(bytes(document)):
