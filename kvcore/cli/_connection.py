@@ -30,6 +30,7 @@ from kvcore.system.environment import (
     URL_VARIABLE,
     complete_url,
     decode_text,
+    read_small_file,
 )
 from kvcore.system.signatures import get_signature
 
@@ -89,7 +90,7 @@ class Connection:
             return os.environ.get(TOKEN_VARIABLE) or None
 
         try:
-            text = decode_text(self.token_file.read_bytes())
+            text = decode_text(read_small_file(self.token_file))
         except OSError as error:
             raise SettingsError(f"cannot read the token file {self.token_file}: {error.strerror}") from None
         except UnicodeError as error:

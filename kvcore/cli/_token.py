@@ -18,7 +18,7 @@ from kvcore.cli._options import Yes, confirm, parse_duration, prefix_flag
 from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
 from kvcore.errors import PluginError, SettingsError
-from kvcore.system.environment import URL_VARIABLE, complete_url, decode_text
+from kvcore.system.environment import URL_VARIABLE, complete_url, decode_text, read_small_file
 from kvcore.wire.decoding import convert
 
 if TYPE_CHECKING:
@@ -367,7 +367,7 @@ def _read_tokens(path: Path) -> tuple[Token, ...]:
     from kvcore.node.auth.tokens import parse_tokens
 
     try:
-        return parse_tokens(path.read_bytes(), str(path))
+        return parse_tokens(read_small_file(path), str(path))
     except OSError as error:
         raise SettingsError(f"cannot read the token file {path}: {error.strerror}") from None
 

@@ -20,7 +20,7 @@ from kvcore.cli._connection import Connection, connected
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix
 from kvcore.cli._output import format_json_line, hint_at_pattern, print_message, show
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
-from kvcore.system.environment import decode_text
+from kvcore.system.environment import decode_text, read_small_file
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class _SavedCursor:
         self._saved_cursor = ""
         try:
             with suppress(FileNotFoundError):
-                self._saved_cursor = decode_text(file.read_bytes()).strip() if file else ""
+                self._saved_cursor = decode_text(read_small_file(file)).strip() if file else ""
         except OSError as error:
             raise SettingsError(f"cannot read the cursor file {file}: {error.strerror}") from None
         except UnicodeError as error:

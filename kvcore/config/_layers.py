@@ -1,9 +1,9 @@
 """Collects the values of the profile, the file, the environment and the flags, without checking them."""
 
 import os
+import re
 import stat
-import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Any, Final
@@ -13,8 +13,16 @@ import msgspec
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import DEFAULT_PROFILE, PROFILES
 from kvcore.errors import SettingsError
-from kvcore.system.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, decode_text, get_kvcore_variables
+from kvcore.system.environment import (
+    CONFIG_VARIABLE,
+    NOT_SETTINGS,
+    SETTING_PREFIX,
+    decode_text,
+    get_kvcore_variables,
+    read_small_file,
+)
 from kvcore.system.secret import register_secrets
+from kvcore.system.toml import MAX_DEPTH, find_line, parse_toml
 
 DEFAULT_FILE: Final = "kvcore.toml"
 
@@ -23,13 +31,14 @@ class SourcedValue(msgspec.Struct, frozen=True):
     """A value and its source.
 
     `text` is True for a string from the environment or a flag, which needs parsing. `is_from_json` is True for a part
-    of such a string that was read as JSON.
+    of such a string that was read as JSON. `document` is the text of the file that has the value.
     """
 
     raw: Any
     source: str
     text: bool = False
     is_from_json: bool = False
+    document: str = ""
 
 
 def read_layers(
@@ -56,6 +65,9 @@ def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, SourcedV
 
 def _add_profile(layers: list[dict[SettingPath, SourcedValue]]) -> list[dict[SettingPath, SourcedValue]]:
     """Return the layers with the values of the chosen profile in front of them."""
+    if any(len(path) > MAX_DEPTH for layer in layers for path in layer):
+        raise SettingsError(f"the name of a setting has more than {MAX_DEPTH} parts")
+
     register_secrets([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
     return [_profile_values(profile), *layers]
@@ -74,7 +86,8 @@ def _profile_values(profile: SourcedValue | None) -> dict[SettingPath, SourcedVa
     name = DEFAULT_PROFILE if profile is None else str(profile.raw).strip()
     if name not in PROFILES:
         source = profile.source if profile else "default"
-        raise SettingsError(f"profile: {name!r} does not exist; choose one of {', '.join(PROFILES)} (from {source})")
+        message = f"profile: {name!r} does not exist; choose one of {', '.join(PROFILES)} (from {source})"
+        raise SettingsError(add_line(message, [{("profile",): profile}] if profile else []))
 
     text = resources.files("kvcore.config.profiles").joinpath(f"{name}.toml").read_text(encoding="utf-8")
     return _toml_values(text, f"profile {name}")
@@ -90,7 +103,7 @@ def _read_file(file: Path | None, variables: Mapping[str, str]) -> tuple[dict[Se
     try:
         if not is_named:
             _check_owner(file)
-        return _toml_values(decode_text(file.read_bytes()), str(file)), file.absolute()
+        return _toml_values(decode_text(read_small_file(file)), str(file)), file.absolute()
     except UnicodeError as error:
         raise SettingsError(f"the configuration file {file}, {error}") from None
     except OSError as error:
@@ -121,11 +134,22 @@ def _check_owner(file: Path) -> None:
 
 def _toml_values(text: str, source: str) -> dict[SettingPath, SourcedValue]:
     try:
-        tree = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        tree = parse_toml(text)
+    except ValueError as error:
         register_secrets(str(error))  # it may quote a key
         raise SettingsError(f"{source} is not valid TOML: {error}") from None
-    return {path: SourcedValue(raw, source) for path, raw in leaves((), tree)}
+    return {path: SourcedValue(raw, source, document=text) for path, raw in leaves((), tree)}
+
+
+def add_line(message: str, layers: Iterable[Mapping[SettingPath, SourcedValue]]) -> str:
+    """Return a message such as "http.port: … (from kvcore.toml)" with the line of that setting in the file."""
+    path = tuple(re.split("[: ]", message, maxsplit=1)[0].split("."))
+    for layer in layers:
+        for given_path, value in layer.items():
+            if value.document and given_path[0] == path[0] and f"(from {value.source})" in message:
+                line = find_line(value.document, path)
+                return message.replace(f"(from {value.source})", f"(from {value.source}, line {line})", 1)
+    return message
 
 
 def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:

@@ -1,23 +1,28 @@
 """Secrets that come from a file, and follow its changes."""
 
+import logging
 import os
 import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 from kvcore.errors import SettingsError
-from kvcore.system.environment import decode_text
+from kvcore.system.environment import decode_text, read_small_file
 from kvcore.system.reloading import ReloadedFiles
 from kvcore.system.secret import Secret, register_secrets
 
+logger = logging.getLogger(__name__)
+
+_WITHOUT_BLANK_LINES: Final = re.compile(r"(?<![^\r\n])[^\r\n\S]*+\S(.*\S)?[^\r\n\S]*", re.DOTALL)
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/@]*@|(?<=[?&])(?:user|username|password)=[^&]*")
 _VALID_CREDENTIALS: Final = re.compile(r"(?:[\w.~!$&'()*+,;=:-]|%(?!00)[0-9A-Fa-f]{2})*@?", re.ASCII)
 """Matches the users and passwords that RFC 3986 allows in a URL. Every driver accepts these."""
 
 
 class FileSecret(Secret):
-    """The content of a file, without its line end. `setting` names the file, and `source` says where it was set.
+    """The content of a file, without the line ends and blank lines around it.
+
+    `setting` names the file, and `source` says where it was set.
 
     Raises:
         SettingsError: the file cannot be read.
@@ -57,14 +62,24 @@ class FileSecret(Secret):
 
 def _read_text(setting: str, file: str, source: str) -> str:
     try:
-        text = decode_text(Path(file).read_bytes())
+        text = decode_text(read_small_file(file))
     except (OSError, ValueError) as error:
         # Show the path only if its folder exists, because the operator may have given the secret in place of a path.
         folder = file.rpartition("/")[0]
         display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - unlike Path.is_dir, it never raises
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise SettingsError(f"{setting}: the file{display} cannot be read: {reason} (from {source})") from None
-    return text.removesuffix("\n").removesuffix("\r")
+
+    match = _WITHOUT_BLANK_LINES.search(text)
+    secret = match[0] if match else ""
+
+    # A password may have any character, so these are only warnings.
+    line = text.count("\n", 0, match.start() if match else 0) + 1
+    if setting.endswith(("password_file", "url_file")) and "\n" in secret:
+        logger.warning("%s: the file has more than one line, and all from line %d on are the secret", setting, line)
+    elif secret != secret.strip() and not setting.endswith("url_file"):
+        logger.warning("%s: line %d begins or ends with white space, which is a part of the secret", setting, line)
+    return secret
 
 
 def _check_replacement(setting: str, first: str, text: str) -> None:

@@ -1,8 +1,10 @@
 """Checks that need more than one setting, or more than a type."""
 
+import re
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from operator import attrgetter
+from typing import Final
 
 from kvcore.backends.capabilities import Capability
 from kvcore.config._resolved import ResolvedSettings
@@ -10,8 +12,26 @@ from kvcore.config.settings import NO_CACHE, NO_QUEUE, ORIGIN_RULE, Settings, is
 from kvcore.errors import SettingsError
 from kvcore.registry import PluginRegistry
 
+_HOST: Final = re.compile(r"[^\s:/\[\],]+|([0-9a-f]*:){2,}[0-9a-f.]*(%\S+)?", re.IGNORECASE)
+"""A name, or an address of IPv4 or IPv6."""
+
 Conflict = tuple[str, tuple[str, ...]]
 """Why settings conflict, and their paths."""
+
+
+def check_hosts(resolved: ResolvedSettings) -> None:
+    """Check the addresses to listen on.
+
+    Raises:
+        SettingsError: a host has a port, a scheme, brackets or spaces.
+    """
+    for table in ("http", "worker"):
+        host = getattr(resolved.settings, table).host
+        if not _HOST.fullmatch(host):
+            raise SettingsError(
+                f"{table}.host: give only a name or an address, such as 127.0.0.1 or ::1, and put the port into"
+                f" {table}.port; got {host!r} (from {resolved.sources.get(f'{table}.host', 'default')})"
+            )
 
 
 def check_trusted_proxies(resolved: ResolvedSettings) -> None:

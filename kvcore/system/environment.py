@@ -1,8 +1,10 @@
 """Helpers for environment variables, text files, and loopback addresses."""
 
+import errno
 import re
 from collections.abc import Mapping
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -45,6 +47,7 @@ LOCAL_URL: Final = "http://127.0.0.1:8000"
 NOT_UTF8: Final = "this is not UTF-8 text: save the file as UTF-8"
 """What every reader of text files says about any other encoding."""
 
+_MAX_SMALL_FILE_BYTES: Final = 16 << 20
 _ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?(?P<path>/.*)?")
 _SERVICE_LINK: Final = re.compile(
     r"""KVCORE(?:_[A-Z0-9]+)*?_(?:
@@ -112,6 +115,19 @@ def _unquote(text: str) -> str:
     stripped = text.strip()
     is_quoted = len(stripped) > 1 and stripped[0] == stripped[-1] and stripped[0] in "\"'"
     return stripped[1:-1] if is_quoted else text
+
+
+def read_small_file(path: Path | str) -> bytes:
+    """Return a file of settings, tokens or secrets.
+
+    Raises:
+        OSError: the file cannot be read, or is far too large, as a database that was named by mistake.
+    """
+    with Path(path).open("rb") as file:
+        data = file.read(_MAX_SMALL_FILE_BYTES + 1)
+    if len(data) > _MAX_SMALL_FILE_BYTES:
+        raise OSError(errno.EFBIG, f"it has more than {_MAX_SMALL_FILE_BYTES >> 20} MiB")
+    return data
 
 
 def decode_text(data: bytes) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import WeakSet
 
 from kvcore.errors import SettingsError
+from kvcore.system.environment import read_small_file
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +129,7 @@ def count_broken_files(owner: object = None) -> int:
 
 def _read(path: str) -> bytes:
     try:
-        return Path(path).read_bytes()
+        return read_small_file(path)
     except OSError as error:
         raise SettingsError(f"the file {path} cannot be read: {error.strerror}") from None
 

@@ -129,6 +129,9 @@ In the environment:
 * The variables that Kubernetes makes for a Service called `kvcore` or `kvcore-…`, such as `KVCORE_PORT=tcp://10.0.0.1:8000`, are ignored.
   So are those of Docker's links.
 
+Files must be UTF-8. Blank lines around a secret in a file are ignored.
+A path that begins with `~` or a variable such as `$HOME` is refused, because only a shell expands those.
+
 Unknown names, wrong types and combinations that cannot work are refused, with the path and where the value came from. `kvctl config show`
 prints each value and its source, `kvctl config check` validates the settings, and `kvctl config init` writes a commented file.
 

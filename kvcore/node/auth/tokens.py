@@ -7,14 +7,13 @@ import logging
 import math
 import re
 import time
-import tomllib
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final, get_args
 
 import msgspec
 
-from kvcore.backends.authenticator import Grant
+from kvcore.backends.authenticator import Grant, Scope
 from kvcore.config.settings import Token
 from kvcore.errors import SettingsError, UnauthenticatedError, UnavailableError
 from kvcore.model import to_unix_ms
@@ -22,6 +21,7 @@ from kvcore.node.auth.token_row import MAX_TIME_MS, TokenRecord
 from kvcore.system.environment import decode_text
 from kvcore.system.reloading import ReloadedFile
 from kvcore.system.secret import as_secret, format_without_value
+from kvcore.system.toml import find_line, parse_toml
 from kvcore.wire.decoding import convert
 
 logger = logging.getLogger(__name__)
@@ -206,15 +206,22 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
         SettingsError: the file is invalid. The message does not quote the file, which might contain a secret.
     """
     try:
-        tree: dict[str, Any] = tomllib.loads(decode_text(content))
-        return convert(tree, _File, dec_hook=as_secret).tokens
-    except msgspec.ValidationError as error:
-        raise SettingsError(f"the token file {name}: {format_without_value(error)}") from None
+        text = decode_text(content)
+        tree = parse_toml(text)
     except UnicodeError as error:
         raise SettingsError(f"the token file {name}, {error}") from None
-    except (ValueError, RecursionError) as error:  # not every error is a TOMLDecodeError
-        reason = _QUOTATION.sub("…", str(error))
-        raise SettingsError(f"the token file {name} is not valid TOML: {reason}") from None
+    except ValueError as error:
+        raise SettingsError(f"the token file {name} is not valid TOML: {_QUOTATION.sub('…', str(error))}") from None
+
+    try:
+        return convert(tree, _File, dec_hook=as_secret).tokens
+    except msgspec.ValidationError as error:
+        # msgspec writes "Object contains unknown field `scope` - at `$.tokens[1]`".
+        reason, _, place = format_without_value(error).partition(" - at `$")
+        path = re.findall(r"\w+", place) + re.findall(r"unknown field `(.*)`", reason)
+        choices = f"; choose from {', '.join(get_args(Scope))}" if reason.startswith("Invalid enum") else ""
+        message = f"{format_without_value(error)}{choices}"
+        raise SettingsError(f"the token file {name}, line {find_line(text, path)}: {message}") from None
 
 
 def check_unique(tokens: Iterable[Token]) -> None:

@@ -88,7 +88,7 @@ def test_a_read_that_fails_is_repeated(watched_file: FileFixture, monkeypatch: p
     """Otherwise a flood of connections could keep a revoked token valid."""
     watched_file.path.write_text("22")
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_bytes", Mock(side_effect=OSError(errno.EMFILE, "too many open files")))
+        patch.setattr(Path, "open", Mock(side_effect=OSError(errno.EMFILE, "too many open files")))
         assert watched_file.content() == 1
     assert watched_file.content() == 22
 
