@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import psycopg
 import pytest
 
 from deploy.servers import Database, PostgresServer
@@ -243,7 +244,7 @@ async def test_a_tls_file_without_a_mode_never_gives_plain_text(
     """The server is not of this authority, or the client certificate has no key."""
     settings = msgspec.structs.replace(tls_settings, tls=None, tls_ca_file=None)
     settings = msgspec.structs.replace(settings, **{name: str(certificates / file) for name, file in files.items()})
-    with pytest.raises(UnavailableError, match="certificate"):
+    with pytest.raises(psycopg.OperationalError, match="certificate"):
         await connect(settings, settings.hosts[0])
 
 
