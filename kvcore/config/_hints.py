@@ -2,21 +2,15 @@
 
 import difflib
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any
 
 from kvcore.config._layers import leaves
 from kvcore.config._schema import SettingPath
 from kvcore.system.environment import get_variable_name
 
-_FORMER_SETTINGS: Final = {("http", "min_bytes_per_s"): 1024, ("store", "in_flight"): 2}
-"""Settings of earlier releases that are now constants, with their values."""
-
 
 def suggest_setting(schema: dict[str, Any], path: SettingPath, table: Mapping[str, Any]) -> str:
     """Return a hint for an unknown setting."""
-    if path in _FORMER_SETTINGS:
-        return f"remove it, because the value is now always {_FORMER_SETTINGS[path]}"
-
     candidates = _find_by_suffix("_".join(map(str, path)), schema)  # for a mistake such as KVCORE_HTTP_PORT
     if candidates:
         return f"did you mean {' or '.join(candidates[:3])}?"

@@ -174,13 +174,6 @@ def test_a_variable_with_an_unknown_name_gets_a_suggestion(name: str, suggestion
         resolve_settings(environment={name: "8000"})
 
 
-@pytest.mark.parametrize("name", ["KVCORE_STORE__IN_FLIGHT", "KVCORE_HTTP__MIN_BYTES_PER_S"])
-def test_a_setting_that_has_become_a_constant_is_refused(name: str) -> None:
-    """The error says what to do, and where the setting comes from."""
-    with pytest.raises(SettingsError, match=rf"remove it, because the value is now always \d+ .*{name}"):
-        resolve_settings(environment={name: "4"})
-
-
 def test_a_file_may_come_from_windows() -> None:
     """It begins with a byte order mark, and its lines end with CR LF."""
     Path("kvcore.toml").write_bytes("[http]\r\nport = 1\r\n".encode("utf-8-sig"))
