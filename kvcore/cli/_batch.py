@@ -228,17 +228,20 @@ def _parse_operation(record: Record) -> Operation:
 
 def _explain(error: Exception, record: Record) -> str:
     """Return why a line is not an operation, and what to do."""
+    from kvcore.cli.transfer.entries import describe_entry_error
+
     if isinstance(error, UnicodeError) or "\0" in record.text:
         return NOT_UTF8
     if record.problem:
         return record.problem
 
+    reason = describe_entry_error(record.text, error)
     is_one_object = record.text.startswith("{") and record.text.endswith("}")
     if not is_one_object:
-        return f"{error}. {_FORM}. See `kvctl batch --help`"
+        return f"{reason}. {_FORM}. See `kvctl batch --help`"
     if '"op"' not in record.text:
-        return f"{error}. {_FORM}, with the member 'op'. For keys with their values, use `kvctl import`"
-    return f"{error}. See `kvctl batch --help`"
+        return f"{reason}. {_FORM}, with the member 'op'. For keys with their values, use `kvctl import`"
+    return f"{reason}. See `kvctl batch --help`"
 
 
 def _parse_patch(patch: PatchOperation) -> Operation:

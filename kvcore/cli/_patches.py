@@ -102,10 +102,15 @@ def merge(
     \b
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
     """
+    data = read_argument(patch, connection, param_hint="PATCH").encode()
     try:
-        document = json_decoder(msgspec.Raw).decode(read_argument(patch, connection, param_hint="PATCH"))
+        document = json_decoder(msgspec.Raw).decode(data)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise typer.BadParameter(str(error), param_hint="PATCH") from None
+        from kvcore.wire.validation.json_errors import describe_json_error
+
+        raise typer.BadParameter(
+            f"this is not valid JSON: {describe_json_error(data, error)}", param_hint="PATCH"
+        ) from None
     if not _is_object(bytes(document)):
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
 

@@ -25,6 +25,8 @@ def parse_toml(text: str) -> dict[str, Any]:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         advice = [advice for pattern, advice in _ADVICE.items() if re.match(pattern, str(error))]
+        if re.search("\xa0|\r(?!\n)", text):  # an editor shows neither
+            advice = ["The file has no-break spaces, or lines that end with CR alone"]
         raise ValueError(". ".join([str(error), *advice])) from None
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None

@@ -22,6 +22,7 @@ from kvcore.errors import RequestError
 from kvcore.model import JSON, MAX_TTL_S
 from kvcore.system.environment import NOT_UTF8
 from kvcore.wire.decoding import json_decoder
+from kvcore.wire.validation.json_errors import describe_json_error
 
 Members = dict[str, Raw]
 
@@ -59,12 +60,12 @@ class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     expires_at: Annotated[datetime, Meta(tz=True)] | None = None
 
 
-_ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
+_ETCD_REVISIONS: Final = frozenset(("create_revision", "mod_revision"))
 _CONSUL_MEMBERS: Final = frozenset(
     ("key", "value", "flags", "createindex", "modifyindex", "lockindex", "session", "namespace", "partition")
 )
 _LIFETIME: Final = re.compile(
-    r"(?<![a-z])p?ttl|ttl(?![a-z])|expir|life_?time|time_?to_?live|max_?age|timeout|deadline|valid_?(until|to)|not_?after"
+    r"(?<![a-z])p?ttl|ttl(?![a-z])|expir|exp_?time|life_?time|time_?to_?live|max_?age|timeout|deadline|valid_?(until|to)|not_?after"
     r"|^(exp|p?x|ex|[ep]xat|lease(_?id)?)$"
 )
 _MEANING: Final = re.compile(
@@ -116,7 +117,15 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0) -
     except UnicodeError:
         raise RequestError(NOT_UTF8) from None
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise RequestError(NOT_UTF8) if "\0" in entry else NoEntryError(str(error)) from None
+        raise RequestError(NOT_UTF8) if "\0" in entry else NoEntryError(describe_entry_error(entry, error)) from None
+
+
+def describe_entry_error(entry: str, error: Exception) -> str:
+    """Return why the JSON of an entry cannot be decoded. A position counts from the start of the entry."""
+    if not isinstance(error, msgspec.DecodeError) or isinstance(error, msgspec.ValidationError):
+        return str(error)
+    reason = describe_json_error(entry.encode(), error)
+    return f"this is not valid JSON: {reason.replace('at line 1, column', 'at column')}"
 
 
 def read_members(entry: str) -> Members:
@@ -129,17 +138,21 @@ def read_members(entry: str) -> Members:
 
 def is_from_etcd(members: Members) -> bool:
     """Return True if members, whose names are in lower case, are those of a key of etcd."""
-    return members.keys() >= _ETCD_MEMBERS
+    return "key" in members and not _ETCD_REVISIONS.isdisjoint(members)
 
 
 def may_be_from_consul(members: Members) -> bool:
     """Return True if Consul would import these members. Its own export always has `flags` too.
 
-    Other programs have `flags` as well, as memcached does, so an unknown member or another type rules Consul out.
+    Other programs have `flags` as well, as memcached does, so an unknown member rules Consul out.
     """
-    if not ("key" in members and "value" in members and members.keys() <= _CONSUL_MEMBERS):
-        return False
-    return bytes(members.get("flags", b"0")).isdigit() and bytes(members["value"]).startswith((b'"', b"null"))
+    return has_text(members) and members.keys() <= _CONSUL_MEMBERS
+
+
+def has_text(members: Members) -> bool:
+    """Return True if the value is a string or null, and no member says whether that string is base64."""
+    is_marked = "media_type" in members or "base64" in members or is_from_etcd(members)
+    return "key" in members and bytes(members.get("value", b"")).startswith((b'"', b"null")) and not is_marked
 
 
 def _line_to_item(line: ExportLine) -> ImportItem:
@@ -194,7 +207,7 @@ def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
             " seconds, or remove it if the key should never expire"
         )
 
-    for name in _ETCD_MEMBERS:
+    for name in (*_ETCD_REVISIONS, "version"):
         members.pop(name, None)
     try:
         return ImportItem(key.decode(), value, media_type)
@@ -204,6 +217,7 @@ def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
 
 def _parse_consul_item(members: Members, media_type: str) -> ImportItem | None:
     key = _take(members, "key", str) or ""
+    flags = _take(members, "flags", int)
     try:
         value = _take(members, "value", bytes) or b""
     except RequestError:
@@ -213,7 +227,7 @@ def _parse_consul_item(members: Members, media_type: str) -> ImportItem | None:
         return None
     if _take(members, "session", str):
         raise RequestError("the key may end with its session. Remove the member 'Session' if it should never expire")
-    return ImportItem(key, value, media_type, dropped=("flags",) if _take(members, "flags", int) else ())
+    return ImportItem(key, value, media_type, dropped=("flags",) if flags else ())
 
 
 def _take_item(members: Members, media_type: str) -> ImportItem:

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.cli.transfer.entries import is_from_etcd, may_be_from_consul, read_members
+from kvcore.cli.transfer.entries import has_text, is_from_etcd, may_be_from_consul, read_members
 from kvcore.cli.transfer.reader import Record
 from kvcore.errors import SettingsError
 
@@ -16,6 +16,10 @@ _FIRST_CHARS: Final = 2 << 20
 _KEYS_ONLY: Final = (
     "the first keys of etcd have no value, as after `etcdctl get --keys-only`. Export them without that option. If the"
     " values really are empty, pass the file through `jq '.kvs[].value //= \"\"'`"
+)
+_UNLIKE_CONSUL: Final = (
+    "the other entries are from Consul, whose values are base64, but this one has a member that Consul does not know."
+    " Remove that member, or say what the value is with the member 'base64'"
 )
 _MIXED_FLAGS: Final = (
     "only some entries have the member 'flags', which marks the base64 values of Consul. If the values are base64, add"
@@ -39,7 +43,7 @@ def settle_format(records: Iterator[Record]) -> Iterator[Record]:
         raise SettingsError(_KEYS_ONLY)
 
     # Without `flags`, an entry of Consul looks like any other key with a text.
-    has_flags = ["flags" in members for members in entries if may_be_from_consul(members)]
+    has_flags = ["flags" in members and may_be_from_consul(members) for members in entries if has_text(members)]
     with_flags, without_flags = has_flags.count(True), has_flags.count(False)
     if 0 < with_flags < without_flags:
         raise SettingsError(_MIXED_FLAGS)
@@ -61,9 +65,11 @@ def _read_first(records: Iterator[Record]) -> list[Record]:
 
 def _add_flags(record: Record) -> Record:
     members = read_members(record.text)
-    if "flags" in members or not may_be_from_consul(members):
+    if not has_text(members):
         return record
-    return replace(record, text='{"flags": 0, ' + record.text.removeprefix("{"))
+    if not may_be_from_consul(members):
+        return replace(record, problem=_UNLIKE_CONSUL)
+    return record if "flags" in members else replace(record, text='{"flags": 0, ' + record.text.removeprefix("{"))
 
 
 def _refuse_flags(record: Record) -> Record:

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import IO, Any, Final, Self, TypeAlias, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from kvcore.cli.files import is_stream, open_stdin
 from kvcore.errors import SettingsError
@@ -39,6 +40,7 @@ _SEPARATORS: Final = re.compile(f"[{_SPACE},]*")
 _MAX_DEPTH: Final = 100_000
 """Far more levels than a node takes, and few enough to remember their brackets."""
 _MORE_KEYS: Final = "etcd has more keys than the file: export them again, without --limit and --count-only"
+_NO_REVISION: Final = "this key of etcd lacks the member 'mod_revision', so it is unclear whether it is still base64"
 _MORE_DATA: Final = "there is more data after the end of the array, which was not read"
 _TRUNCATED: Final = "cut off, or not valid JSON; the rest of the file was not read"
 
@@ -168,7 +170,8 @@ def _read_any_format(source: Source) -> Iterator[Record]:
     elif start.startswith("[") and not _BRACKETS_BEFORE_LINES.match(start):
         yield from _read_array(source, _ARRAY)
     elif _ETCD.match(start):
-        yield from _read_array(source, _ETCD)
+        for record in _read_array(source, _ETCD):
+            yield record if record.problem or '_revision"' in record.text else replace(record, problem=_NO_REVISION)
     elif _INDENTED.match(start):
         yield from _read_elements(source, "", in_array=False)
     else:

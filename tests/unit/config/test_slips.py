@@ -43,6 +43,7 @@ def read_password(content: bytes) -> object:
         ("store.sqlite", 'path = "C:\\data\\kv.db"', "single quotes"),
         ("auth", 'file = "${HOME}/tokens.toml"', "variables"),
         ("log", 'level = "verbose"', "debug, info, warning, error"),
+        ("log", 'level =\xa0"info"', "no-break"),
         ("log", "requests = True", "lower case"),
         ("log", 'levle = "info"', "'level'"),
         ("http", 'host = "127.0.0.1:8123"', "http.port"),

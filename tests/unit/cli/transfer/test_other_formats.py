@@ -119,6 +119,13 @@ def test_a_lone_entry_with_flags_is_not_guessed_at(node: MemoryNode, others: int
     assert set(get_values(node).values()) <= {b'"text"'}
 
 
+@pytest.mark.parametrize("members", [{"flags": "0"}, {"flags": 0.0}, {"flags": 0, "note": "x"}, {"note": "x"}], ids=str)
+def test_an_edited_entry_of_consul_is_never_stored_as_base64(node: MemoryNode, members: dict[str, Any]) -> None:
+    """It fails alone."""
+    assert run([*CONSUL, {"key": "port", "value": "ODA4MA=="} | members]).exit_code == 1
+    assert get_values(node) == {"a": b"tea"}
+
+
 def test_the_folders_of_consul_are_skipped_and_counted(node: MemoryNode) -> None:
     """A key that ends with a slash and has a value is no folder."""
     entries = [{"key": "a/", "flags": 0, "value": ""}, {"key": "b/", "flags": 0, "value": "MQ=="}]
@@ -143,6 +150,8 @@ def test_the_members_of_etcd_may_have_any_order(node: MemoryNode, order: str, in
     [
         (ETCD | {"kvs": [ETCD_KEY]}, "--keys-only"),
         (ETCD | {"kvs": [ETCD_KEY | {"value": "dGVh", "lease": 7}]}, "'lease'"),
+        (ETCD | {"kvs": [{"key": "YQ==", "value": "dGVh"}]}, "'mod_revision'"),
+        ({"key": "a", "value": float("nan")}, "NaN and Infinity are not JSON"),
         ({"more": True, "kvs": [], "header": {}}, "--limit"),
         ([{"Key": "a", "Flags": 0, "Value": "dGVh", "Session": "adf4238a"}], "'Session'"),
         ({"op": "check", "key": "a", "value": 1}, "kvctl batch"),
