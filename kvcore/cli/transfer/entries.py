@@ -74,6 +74,7 @@ _MEANING: Final = re.compile(
 )
 """These two match the names, in snake case, that programs give to members which an import must not drop."""
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|[- ]")
+_NUMBER_OR_NULL: Final = re.compile(rb'"?[0-9.]+"?|null')
 _UNSET_VALUES: Final = (b"null", b"false", b'""')
 _PLAIN_VALUES: Final = (b'"utf-8"', b'"utf8"', b'"json"', b'"application/json"', b'"none"')
 _NO_TTL: Final = -1
@@ -144,9 +145,11 @@ def is_from_etcd(members: Members) -> bool:
 def may_be_from_consul(members: Members) -> bool:
     """Return True if Consul would import these members. Its own export always has `flags` too.
 
-    Other programs have `flags` as well, as memcached does, so an unknown member rules Consul out.
+    Other programs have `flags` as well, as memcached does, so an unknown member rules Consul out, and so do flags that
+    are no number.
     """
-    return has_text(members) and members.keys() <= _CONSUL_MEMBERS
+    has_number = _NUMBER_OR_NULL.fullmatch(members.get("flags", b"0")) is not None
+    return has_number and has_text(members) and members.keys() <= _CONSUL_MEMBERS
 
 
 def has_text(members: Members) -> bool:

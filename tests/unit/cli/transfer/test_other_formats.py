@@ -126,6 +126,12 @@ def test_an_edited_entry_of_consul_is_never_stored_as_base64(node: MemoryNode, m
     assert get_values(node) == {"a": b"tea"}
 
 
+def test_flags_that_are_no_number_are_not_those_of_consul(node: MemoryNode) -> None:
+    """The value stays text."""
+    assert run([{"key": "a", "value": "dGVh", "flags": ["new"]}]).exit_code == 0
+    assert get_values(node) == {"a": b'"dGVh"'}
+
+
 def test_the_folders_of_consul_are_skipped_and_counted(node: MemoryNode) -> None:
     """A key that ends with a slash and has a value is no folder."""
     entries = [{"key": "a/", "flags": 0, "value": ""}, {"key": "b/", "flags": 0, "value": "MQ=="}]
