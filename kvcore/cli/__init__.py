@@ -3,6 +3,8 @@
 Commands import what they need when they run, so that all of them start fast.
 """
 
+import atexit
+import gc
 import os
 import re
 import sys
@@ -15,6 +17,8 @@ from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
 
 _SERVER_COMMANDS: Final = {"config", "serve", "sqlite", "store", "worker"}
+_START_OBJECTS: Final = 200_000
+"""More objects than the start of a command for keys creates."""
 
 
 def main() -> None:
@@ -29,6 +33,7 @@ def main() -> None:
         extra = _choose_extra(sys.argv[1:])
         sys.exit(f"kvctl: the libraries of this command are not installed: {install_hint(extra)}")
 
+    _avoid_collections()
     from kvcore.cli._app import app
 
     try:
@@ -36,6 +41,19 @@ def main() -> None:
         app(prog_name="kvctl", windows_expand_args=False)
     except Exception:  # noqa: BLE001 - Python would print the traceback with any password in it
         sys.exit(redact(traceback.format_exc().rstrip()))
+
+
+def _avoid_collections() -> None:
+    """Collect no garbage while modules are imported, or at the exit. That takes a sixth of a short command's time."""
+    usual_thresholds = gc.get_threshold()
+
+    def resume(*_: object) -> None:
+        gc.callbacks.remove(resume)
+        gc.set_threshold(*usual_thresholds)
+
+    gc.set_threshold(_START_OBJECTS)
+    gc.callbacks.append(resume)  # after the first collection, a long command collects as usual
+    atexit.register(gc.freeze)
 
 
 def _choose_extra(arguments: list[str]) -> str:

@@ -16,6 +16,7 @@ from typer.main import get_command
 
 from kvcore import __version__, registry
 from kvcore.cli._app import RootGroup, app
+from kvcore.cli._commands import _PLACES
 from kvcore.hookspecs import hookimpl
 from tests.support.kvctl import kvctl
 
@@ -40,6 +41,27 @@ def test_a_command_loads_only_what_it_needs(argument: str, unwanted: set[str]) -
     loaded = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
     assert "kvcore.cli" in loaded
     assert not {"litestar", "uvicorn", "httpx", *unwanted} & set(loaded)
+
+
+def test_only_the_command_that_runs_is_imported() -> None:
+    """That also holds for an alias, and no plugin is loaded. Afterwards, garbage is collected as usual."""
+    code = (
+        "import gc, sys; from kvcore.cli import main; usual = gc.get_threshold()\n"
+        "try: main()\n"
+        "finally: gc.collect(); print(gc.get_threshold() == usual, *sys.modules, file=sys.stderr)"
+    )
+    command = [sys.executable, "-c", code, "incr", "--help"]
+    is_usual, *loaded = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
+
+    modules = {f"kvcore.cli.{place.partition(':')[0]}" for place in _PLACES.values()}
+    assert modules.intersection(loaded) == {"kvcore.cli._patches"}
+    assert "kvcore.registry" not in loaded
+    assert is_usual == "True"
+
+
+def test_a_mistyped_command_gets_a_suggestion() -> None:
+    """The names are known before any command is built."""
+    assert "Did you mean 'get'?" in kvctl("gett").stderr
 
 
 def test_each_command_has_short_help(capsys: pytest.CaptureFixture[str]) -> None:
