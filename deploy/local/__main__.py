@@ -1,6 +1,6 @@
 """Run NGINX, API nodes, workers, Redis with Sentinel, RabbitMQ and a database on this machine, until Ctrl-C.
 
-All servers listen on 127.0.0.1, and by default no token is needed. Without --data, all data is deleted at the end.
+All servers listen on 127.0.0.1, and by default no token is needed. The data stays for the next start.
 The variables CACHE_MAX_MEMORY (100mb) and CACHE_MAX_KEYS (10000) limit the cache. KVCORE_ variables and kvcore.toml are
 ignored, so give settings with --set.
 """
@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 
 import psutil
 
-from deploy.local.data import claim_data_folder
+from deploy.local.data import choose_default_folder, claim_data_folder
 from deploy.local.topology import DEFAULT_CACHE_MAX_KEYS, Topology
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process_tree import is_alive
@@ -90,13 +90,23 @@ def main() -> None:
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./start.sh local", description=__doc__)
     add = parser.add_argument
-    add("--data", type=_absolute_path, metavar="FOLDER", help="keep the database and the queues in this folder")
+    data = parser.add_mutually_exclusive_group()
+    data.add_argument(
+        "--data",
+        type=_absolute_path,
+        default=choose_default_folder(),
+        metavar="FOLDER",
+        help="the folder for the database and the queues (default: %(default)s)",
+    )
+    data.add_argument("--temporary", action="store_true", help="start empty, and delete all data at the end")
     add("--port", type=int, default=8080, help="the port of NGINX, or 0 for any free port (default: %(default)s)")
     add("--resp-port", type=int, metavar="PORT", help="also serve Redis clients on this port of NGINX, such as 6380")
     add("--nodes", type=int, default=3, help="the number of API nodes (default: %(default)s)")
     add("--workers", type=int, default=2, help="the number of workers (default: %(default)s)")
     add("--set", type=_setting, action="append", default=[], metavar="SETTING=VALUE", help="can be repeated")
     options = parser.parse_args()
+    if options.temporary:
+        options.data = None
     if min(options.nodes, options.workers) < 1 or not 0 <= options.port < 2**16:
         parser.error("--nodes and --workers must be at least 1, and --port must be a TCP port")
     if options.resp_port is not None and not 0 < options.resp_port < 2**16:
@@ -141,7 +151,7 @@ def _describe(topology: Topology, data: Path | None, *, has_overrides: bool) -> 
         _say(f"{process.name:14}{process.address:18}{process.pid}{'  (master)' if process is master else ''}")
 
     logs = " and ".join(f"{folder}/*/*/*.log" for folder in (topology.folder, data) if folder)
-    fate = f"keeps the data in {data}" if data else "deletes all data. To keep the data, start with --data FOLDER"
+    fate = f"keeps the data in {data}" if data else "deletes all data, because of --temporary"
     pids = {"master": master.pid, "node": service.nodes[0].pid}
     config = f"{service.config}\n           and your --set options" if has_overrides else service.config
     resp = f"Redis URL  {topology.resp_url}\n" if topology.resp_url else ""

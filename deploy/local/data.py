@@ -1,4 +1,4 @@
-"""The folder in which `./start.sh local --data` keeps the database and the queues."""
+"""The folder in which `./start.sh local` keeps the database and the queues."""
 
 from __future__ import annotations
 
@@ -8,9 +8,18 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
 
 from deploy.downloads import is_reachable_by_all
 from deploy.servers import ServerError, database_class
+
+_IN_CLONE: Final = Path(__file__).resolve().parents[2] / "data-local"
+_OUTSIDE_CLONE: Final = Path("/var/lib/kvcore-local")
+
+
+def choose_default_folder() -> Path:
+    """Return a folder in the clone, unless root would run PostgreSQL as a user who cannot reach that folder."""
+    return _IN_CLONE if os.geteuid() != 0 or is_reachable_by_all(_IN_CLONE) else _OUTSIDE_CLONE
 
 
 @contextmanager
@@ -27,7 +36,7 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
     if is_root and not is_reachable_by_all(folder):
         raise ServerError(
             f"PostgreSQL does not run as root, and other users cannot reach {folder}."
-            " Choose another folder, such as --data /var/lib/kvcore-local"
+            f" Choose another folder, such as --data {_OUTSIDE_CLONE}"
         )
 
     _check_parents(folder)
@@ -46,7 +55,10 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ServerError(f"another stack is using {folder}. Stop that stack, or choose another folder") from None
+            raise ServerError(
+                f"another stack is using {folder}. Stop that stack, or start this one with another --port and with"
+                " --data FOLDER or --temporary"
+            ) from None
 
         stored_database = file.read()
         if stored_database != database:

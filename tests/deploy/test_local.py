@@ -18,6 +18,7 @@ import httpx
 import psutil
 import pytest
 
+from deploy.local.__main__ import _parse_options
 from deploy.local.data import claim_data_folder
 from deploy.local.topology import Topology
 from deploy.servers import RedisServers, ServerError, Service
@@ -131,6 +132,27 @@ def test_the_files_of_servers_are_private(data: Path) -> None:
     (redis.sentinels[0].folder / "sentinel.conf").chmod(0o644)
 
     assert list_public_files(data) == []
+
+
+def test_only_an_option_makes_the_data_temporary(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The default folder does not depend on the current folder, and PostgreSQL can reach it."""
+
+    def find_folder(*options: str) -> Path | None:
+        monkeypatch.setattr(sys, "argv", ["local", *options])
+        folder: Path | None = _parse_options().data
+        return folder
+
+    monkeypatch.chdir("/")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert find_folder() == Path(__file__).resolve().parents[2] / "data-local"
+    assert find_folder("--data=/srv/mine") == Path("/srv/mine")
+    assert find_folder("--temporary") is None
+    with pytest.raises(SystemExit):
+        find_folder("--temporary", "--data=/srv/mine")
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr("deploy.local.data.is_reachable_by_all", lambda _: False)
+    assert find_folder() == Path("/var/lib/kvcore-local")
 
 
 def test_a_node_gets_no_password_in_its_arguments() -> None:

@@ -349,7 +349,7 @@ def test_uv_takes_kvcore_from_the_clone_for_the_group_dev(checkout: Path) -> Non
 def test_start_sh_local_survives_crashes_and_leaves_nothing(checkout: Path) -> None:
     """Requests work after `kill -9` of the Redis master and a node. Ctrl-C ends all servers, and nothing else."""
     required(Topology.check_installed)
-    command = [str(checkout / "start.sh"), "local", "--port=0"]
+    command = [str(checkout / "start.sh"), "local", "--port=0", "--temporary"]
     environment = {"SERVERS_PATH": str(find_downloaded("servers") or "/usr/bin"), **os.environ}  # no second download
     with subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
