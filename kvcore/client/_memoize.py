@@ -28,6 +28,7 @@ import msgspec
 from kvcore.client._arguments import to_str, to_whole_seconds
 from kvcore.client._memo_keys import VARIANT_SEPARATOR, derive_name, digest
 from kvcore.client._memo_results import UNRESOLVED, decode_result, encode_result
+from kvcore.client._memo_spellings import Spellings, passes_arguments_on
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
@@ -193,6 +194,8 @@ class Memo:
         self._function = function
         self._signature, self._is_signature_certain = _find_signature(function)
         self._select_arguments = key
+        is_certain = self._is_signature_certain and not passes_arguments_on(function, self._signature)
+        self._spellings = None if is_certain or key is not None else Spellings(self._signature)
         self._name = derive_name(function) if name is None else to_str("name", name)
         self._prefix = f"{to_str('prefix', prefix)}{quote(self._name, safe=':')}/"
         self._has_warned = False
@@ -251,6 +254,11 @@ class Memo:
         self._check_receiver(args)
         key = self._build_key(args, kwargs)
 
+        if self._spellings:
+            for prefix in self._spellings.list_prefixes(args, kwargs):
+                yield from self._invalidate_prefix(self._prefix + prefix)
+            return
+
         stem, separator, _ = key.removeprefix(self._prefix).partition(VARIANT_SEPARATOR)
         if separator:
             yield from self._invalidate_prefix(self._prefix + stem + separator)
@@ -271,7 +279,8 @@ class Memo:
         """Return the key for the arguments of a call. `f(1)` and `f(x=1)` have the same key."""
         arguments = self._get_deciding_values(args, kwargs)
         try:
-            return self._prefix + digest(arguments)
+            folder = self._spellings.find_folder(args, kwargs) if self._spellings else ""
+            return self._prefix + folder + digest(arguments)
         except (TypeError, RecursionError) as error:
             names = (re.split("[:=]", str(parameter))[0] for parameter in self._signature.parameters.values())
             example = f"key=lambda {', '.join(names)}: ..."
