@@ -103,7 +103,8 @@ def cache_stats(connection: Connection, as_json: AsJson = False) -> None:
         ("hits, all nodes", _format_hit_rate(stats.cache_hits, stats.cache_misses, stats.hit_rate)),
         ("hits, this node", _format_hit_rate(stats.node.cache_hits, stats.node.cache_misses, stats.node.hit_rate)),
     ]
-    show(stats, format_table(rows), as_json=as_json)
+    text = format_table(rows) if stats.has_cache else "this node has no cache: it reads straight from the store"
+    show(stats, text, as_json=as_json)
 
 
 def _format_usage(used: int, limit: int | None) -> str:

@@ -78,9 +78,11 @@ class NodeCacheStats(msgspec.Struct, frozen=True, kw_only=True):
 class CacheStats(NodeCacheStats, frozen=True, kw_only=True):
     """The cache since the start of its server, for all nodes that use it. Null: there is no limit, or it is unknown.
 
-    `node` has the reads of this node since its own start.
+    `node` has the reads of this node since its own start. If the node has no cache, `has_cache` is false, and all
+    counts are 0.
     """
 
+    has_cache: bool = True
     keys_count: int
     max_keys_limit: int | None = None
     memory_used_bytes: int

@@ -66,5 +66,5 @@ class NodeOperations:
         return (yield from self._retrier.run(call)).data
 
     def cache_stats(self) -> Steps[CacheStats]:
-        """Return the size and the hit rate of the cache."""
+        """Return the size and the hit rate of the cache. If the node has no cache, `has_cache` is False."""
         return self._retrier.run(Call(method="GET", target="/cache/stats", parse=json_parser(CacheStats)))

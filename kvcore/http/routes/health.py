@@ -22,6 +22,17 @@ _RETRY_HEADERS: Final = b"retry-after: 1\r\n" + NO_STORE
 _SCRAPES_PER_S: Final = 10.0
 _SCRAPE_BURST: Final = 20
 
+_NO_CACHE: Final = CacheStats(
+    has_cache=False,
+    keys_count=0,
+    memory_used_bytes=0,
+    evictions=0,
+    cache_hits=0,
+    cache_misses=0,
+    hit_rate=0,
+    node=NodeCacheStats(cache_hits=0, cache_misses=0, hit_rate=0),
+)
+
 
 class MetricsPage:
     """The metrics as text.
@@ -122,7 +133,10 @@ class CacheStatsController(Controller):
 
     @endpoint("GET", "/cache/stats", operation_id="getCacheStats", access="token")
     async def cache_stats(self, administration: Administration, metrics: Metrics) -> CacheStats:
-        """Return the size and the hit rate of the cache."""
+        """Return the size and the hit rate of the cache, or say that there is none."""
+        if administration.cache_statistics is None:
+            return _NO_CACHE
+
         stats = await administration.cache_stats()
         hits, misses = get_read_counts(metrics)
         return CacheStats(
