@@ -136,6 +136,7 @@ from kvcore.wire.validation.strict_json import check_json
 if TYPE_CHECKING:
     from kvcore.cli._connection import Connection, connected
     from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
+    from kvcore.cli._restored_tokens import print_restored_tokens
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
 
@@ -280,6 +281,7 @@ __all__ = (
     "oldest_write_ms",
     "parse_url_query",
     "print_message",
+    "print_restored_tokens",
     "progress_bar",
     "read_oldest_version",
     "require",
@@ -301,6 +303,7 @@ _LAZY: Final = {
     "print_message": "kvcore.cli._output",
     "progress_bar": "kvcore.cli._output",
     "show": "kvcore.cli._output",
+    "print_restored_tokens": "kvcore.cli._restored_tokens",
     "ConfigFile": "kvcore.cli.settings",
     "load_plugin_settings": "kvcore.cli.settings",
     "load_settings": "kvcore.cli.settings",

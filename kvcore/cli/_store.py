@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -14,6 +15,8 @@ from kvcore.errors import NotReadyError, UnsupportedError
 
 if TYPE_CHECKING:
     from kvcore.backends.factory import BackendFactory
+    from kvcore.config import ResolvedSettings
+    from kvcore.registry import PluginRegistry
 
 app = typer.Typer(
     name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
@@ -95,10 +98,14 @@ def accept(
     that only the previous database has are lost, and the queue's writes go to this one. Running nodes and workers
     follow within 15 seconds if their settings lead to this database. Stop all others first.
 
+    If the server still has the old database under the name `replaced`, this database gets its stored tokens, so that
+    revoked tokens stay revoked. The command lists the stored tokens that are valid afterwards.
+
     \b
     kvctl store accept --config /etc/kvcore.toml
     kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
     """
+    from kvcore.backends.capabilities import Capability
     from kvcore.backends.identity import IdentityTracker
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
@@ -124,3 +131,16 @@ def accept(
     for kind, step in steps.items():
         results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
     show(results, "\n".join(results.values()), as_json=as_json)
+
+    # Any other store may be in use by a node, and has its own command for a restore.
+    if Capability.SHARED in plugins.choose("store", resolved.settings.store.backend).capabilities:
+        asyncio.run(_print_stored_tokens(resolved, plugins))
+
+
+async def _print_stored_tokens(resolved: "ResolvedSettings", plugins: "PluginRegistry") -> None:
+    from kvcore.cli._restored_tokens import print_tokens, read_tokens
+
+    async with AsyncExitStack() as stack:
+        name = resolved.settings.store.backend
+        store = await plugins.open_component(stack, "store", name, resolved.backends["store"])
+        print_tokens(await read_tokens(plugins.wrap_store(store, resolved)))

@@ -50,11 +50,15 @@ class HybridClock:
     The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. Without this limit, one node with
     a wrong clock could move the versions of all nodes far into the future. The random tag keeps versions unique between
     nodes, and after a restart even if the wall clock was set back. `now_ms` reads the wall clock.
+
+    Attributes:
+        restored_before_ms: Returns a time after the last restore of the store, or 0. See `creation_floor`.
     """
 
     def __init__(self, *, max_ahead_ms: int, now_ms: Callable[[], int] = now_ms, tag: str | None = None) -> None:
         self._max_ahead_ms = max_ahead_ms
         self.now_ms = now_ms
+        self.restored_before_ms: Callable[[], int] = lambda: 0
         self.tag = secrets.token_hex(4) if tag is None else tag
 
         # The newest timestamp that was stamped or observed, without its tag. The milliseconds and the counter share one
@@ -84,6 +88,15 @@ class HybridClock:
 
         self._last = timestamp
         return Version(timestamp.to_bytes(8).hex() + self.tag)
+
+    def creation_floor(self) -> Version:
+        """Return the lowest first timestamp for a conditional write that creates a key.
+
+        Such a write inherits the first timestamp of the key's tombstone, and a restore can bring back an old tombstone.
+        For example, a backup has (1, 2), a plain delete then writes 5, and a holder gets the fencing token (5, 6).
+        After a restore at time 8, the next holder would get (1, 9), which is lower. With the floor, it gets (8, 9).
+        """
+        return version_at(min(self.restored_before_ms(), self.now_ms()))
 
     def observe(self, version: Version) -> None:
         """Make sure that every version that is stamped from now on is higher than `version`.
@@ -120,6 +133,7 @@ class HybridClock:
         tag = f"{(int(self.tag, 16) + self._fork_count) % _FORK_TAGS:08x}"
         fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self.now_ms, tag=tag)
         fork._last = self._last
+        fork.restored_before_ms = self.restored_before_ms
         return fork
 
     def absorb(self, fork: HybridClock) -> None:

@@ -503,6 +503,26 @@ restore_missing_secrets
 
 
 @pytest.mark.linux
+@pytest.mark.parametrize(("digits", "expected"), [("1", "current"), ("3", "saved")])
+def test_a_restore_keeps_the_token_file_of_the_same_stack(tmp_path: Path, digits: str, expected: str) -> None:
+    """The token 2 was revoked since the backup. A new stack has neither of its tokens, so it gets and lists them."""
+    for folder, state, tokens in (("old", "saved", "12"), ("new", "current", digits)):
+        for name in ("admin/api_token", "prometheus/prometheus_token", "kvcore/tokens.toml", "kvcore/plugin"):
+            (tmp_path / folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / folder / name).write_text("\n".join([state, *(digit * 64 for digit in tokens)]))
+
+    script = BACKUP_SCRIPT.replace("restore_missing_secrets", "kvctl() { echo listed; }\nrestore_secrets")
+    result = subprocess.run(
+        ["sh", "-c", script, "sh", COMPOSE, "postgres"], cwd=tmp_path, check=True, capture_output=True, text=True
+    )
+
+    for name in ("admin/api_token", "kvcore/tokens.toml"):
+        assert (tmp_path / "new" / name).read_text().startswith(expected)
+    assert (tmp_path / "new/kvcore/plugin").read_text().startswith("saved")
+    assert ("listed" in result.stderr) == (expected == "saved")
+
+
+@pytest.mark.linux
 @pytest.mark.parametrize("database", ["postgres", "cockroach"])
 def test_a_backup_leaves_out_only_the_files_of_the_stack(tmp_path: Path, database: str) -> None:
     """A plugin's files may have the same names. A new stack gets them before its settings are checked."""

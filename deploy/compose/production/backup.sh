@@ -64,8 +64,8 @@ check_backup() {
     read_config
     choose_database
     [ -z "$confirmed" ] && [ -n "$existing" ] || return 0
-    [ -t 0 ] || fail "a restore replaces all keys and tokens of the stack \"$project\". To confirm that, add --yes"
-    printf 'Replace all keys and tokens of the stack "%s" with those of the backup? [y/N] ' "$project" >&2
+    [ -t 0 ] || fail "a restore replaces all keys of the stack \"$project\". To confirm that, add --yes"
+    printf 'Replace all keys of the stack "%s" with those of the backup? [y/N] ' "$project" >&2
     read -r reply
     case $reply in y | yes) ;; *) fail "nothing was changed" ;; esac
 }
@@ -74,6 +74,17 @@ check_backup() {
 restore_missing_secrets() {
     in_setup tar --extract --skip-old-files --directory=/secrets --no-same-owner --anchored --exclude=kvcore/tokens.toml \
         kvcore <"$folder/tokens.tar" || fail "could not read the secrets in the backup, see above. No container was changed"
+}
+
+# A token file that shares a token with the backup comes from the same stack, and lacks what was revoked since. So it stays.
+restore_secrets() {
+    if tar -xOf "$folder/tokens.tar" kvcore/tokens.toml | grep -oE '[0-9a-f]{64}' | in_setup grep -qFf - /secrets/kvcore/tokens.toml; then
+        in_setup tar --extract --directory=/secrets --no-same-owner --anchored --exclude=kvcore/tokens.toml kvcore <"$folder/tokens.tar"
+    else
+        in_setup tar --extract --directory=/secrets --no-same-owner <"$folder/tokens.tar"
+        say "these tokens of the backup's token file are now valid. Revoke those again that you have revoked since:"
+        in_setup kvctl token list --file /secrets/kvcore/tokens.toml >&2 </dev/null
+    fi
 }
 
 # The backup is loaded next to the database. So the service keeps running meanwhile, and a broken backup changes nothing.
@@ -96,12 +107,22 @@ restore() {
     running=$(containers "$processes")
     # shellcheck disable=SC2086 # a list of words
     [ -z "$running" ] || quietly docker stop $running
+    # `kvctl store accept` takes the stored tokens from the database `replaced`.
     case $database in
-    postgres) as_superuser -c 'DROP DATABASE IF EXISTS kvcore WITH (FORCE)' -c 'ALTER DATABASE kvcore_restored RENAME TO kvcore' ;;
+    postgres)
+        as_superuser -c 'DROP DATABASE IF EXISTS replaced WITH (FORCE)' --output=/dev/null \
+            -c "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'kvcore'" \
+            -c 'ALTER DATABASE kvcore RENAME TO replaced; ALTER DATABASE kvcore_restored RENAME TO kvcore'
+        ;;
     cockroach) in_cockroach use_backup ;;
     esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
     record_database
-    in_setup tar --extract --directory=/secrets --no-same-owner <"$folder/tokens.tar"
+    restore_secrets
     run_job migrate
-    accept_database
+    docker compose --progress quiet run --rm -T --no-deps worker store accept --yes >&2 </dev/null ||
+        fail_step "could not switch to this database, see above"
+    case $database in
+    postgres) as_superuser -c 'DROP DATABASE replaced WITH (FORCE)' ;;
+    cockroach) in_cockroach drop_replaced ;;
+    esac || say "could not remove the old database, whose name is now replaced"
 }

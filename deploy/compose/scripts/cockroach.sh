@@ -1,5 +1,6 @@
 #!/bin/sh
-# Usage: cockroach.sh certificates|node|init|back_up NAME|load_backup NAME|use_backup. The first three are safe to repeat.
+# Usage: cockroach.sh certificates|node|init|back_up NAME|load_backup NAME|use_backup|drop_replaced.
+# The first three are safe to repeat.
 set -eu
 umask 077
 
@@ -62,7 +63,12 @@ load_backup() {
 }
 
 use_backup() {
-    cockroach sql --execute 'DROP DATABASE IF EXISTS kvcore CASCADE' --execute 'ALTER DATABASE kvcore_restored RENAME TO kvcore'
+    drop_replaced
+    cockroach sql --execute 'ALTER DATABASE kvcore RENAME TO replaced' --execute 'ALTER DATABASE kvcore_restored RENAME TO kvcore'
+}
+
+drop_replaced() {
+    cockroach sql --execute 'DROP DATABASE IF EXISTS replaced CASCADE'
 }
 
 "$@"

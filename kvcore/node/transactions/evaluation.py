@@ -502,7 +502,7 @@ class Evaluation:
 
         if not was_read:
             return stamp
-        replaced = entry.version if is_live else max(entry.version, lower_bound)
+        replaced = entry.version if is_live else max(entry.version, lower_bound, self._clock.creation_floor())
         return successor(replaced, stamp)
 
     def _count_bytes(self, size_bytes: int) -> None:

@@ -35,7 +35,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             open=LazyImport("kvcore_store_cockroach.store:open_store", extra="postgres"),
             diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
-            accept=LazyImport("kvcore_store_cockroach.servers:accept", extra="postgres"),
+            accept=LazyImport("kvcore_store_cockroach.restore:accept", extra="postgres"),
             describe=LazyImport("kvcore_store_cockroach.target:describe", extra="postgres"),
         )
         for settings in (CockroachSettings, PostgresSettings)

@@ -388,8 +388,10 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
         yield sorted(primaries.values(), key=lambda connection: -connection.timeline)
 
 
-async def connect(settings: PgwireSettings, address: ServerAddress | str, check: ConnectionCheck = None) -> Connection:
-    """Connect to one server.
+async def connect(
+    settings: PgwireSettings, address: ServerAddress | str, check: ConnectionCheck = None, *, database: str = ""
+) -> Connection:
+    """Connect to one server. `database` replaces the name in the settings.
 
     Raises:
         psycopg.Error: The server does not reply in time, refuses the connection, or is a standby; the database does not
@@ -397,7 +399,7 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     """
     address = ServerAddress(address) if isinstance(address, str) else address
     target = Target.from_settings(settings)
-    parameters = target.parameters_for(*address)
+    parameters = target.parameters_for(*address) | ({"dbname": database} if database else {})
 
     try:
         async with time_limit(settings):

@@ -79,7 +79,8 @@ def restore(
 ) -> None:
     """Check a backup and replace the database with it. No node may be using the database.
 
-    The old database is kept under a new name in the same folder. The new file gets the owner of the old file.
+    The old database is kept under a new name in the same folder. The new file gets the owner of the old file, and
+    its stored tokens. If those cannot be read, or belong to another service, the command lists those of the backup.
 
     \b
     kvctl sqlite restore /backup/kvcore.db

@@ -9,13 +9,22 @@ from typing import Final
 
 import typer
 
-from kvcore.plugin import KvcoreError, SettingsError, load_settings, print_message, progress_bar, show
+from kvcore.plugin import (
+    KvcoreError,
+    SettingsError,
+    load_settings,
+    print_message,
+    print_restored_tokens,
+    progress_bar,
+    show,
+)
 from kvcore_store_sqlite.backup_process import BackupProcess
 from kvcore_store_sqlite.copies import CheckResult, check_database, copy_database, read_database
 from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.locking import check_access, lock_for_reading
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.restore import replace_database
+from kvcore_store_sqlite.revocations import CurrentTokens
 from kvcore_store_sqlite.salvage import Salvage
 from kvcore_store_sqlite.schema import NewerSchemaError
 from kvcore_store_sqlite.settings import SqliteSettings
@@ -66,9 +75,10 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
         raise SettingsError(f"{file} is the database itself; choose a backup")
 
     source = file.resolve()
+    tokens = CurrentTokens(path)
     result = _examine(source)
     if result.damage and allow_damaged:
-        _replace_with_intact_keys(path, source, as_json)
+        _replace_with_intact_keys(path, source, as_json, tokens, config)
         return
     if result.damage:
         summary = f"{file} is damaged or unreadable. Choose another backup, or {_ALLOW_DAMAGED}"
@@ -79,7 +89,8 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
     keys = result.keys
     archive_path = _name_archive(path)
     with read_database(source) as connection:
-        is_archived = replace_database(path, partial(copy_database, connection), archive_path, is_restore=True)
+        is_archived = replace_database(path, partial(copy_database, connection), archive_path, tokens)
+    _report_tokens(tokens, config)
 
     # A plain copy of a node's file lacks the writes that were still in its -wal file, unless that was copied too.
     with source.open("rb") as header:
@@ -115,7 +126,16 @@ def _examine(path: Path) -> CheckResult:
         return CheckResult(damage=[str(error)])
 
 
-def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
+def _report_tokens(tokens: CurrentTokens, config: Path | None) -> None:
+    if tokens.are_kept:
+        print_message("kept the stored tokens of the old database, so revoked tokens stay revoked")
+    else:
+        print_restored_tokens(tokens.restored, config)
+
+
+def _replace_with_intact_keys(
+    path: Path, source: Path, as_json: bool, tokens: CurrentTokens | None = None, config: Path | None = None
+) -> None:
     """Replace the database at `path` with the intact keys of `source`. Exit with 1 if keys may be lost."""
     archive_path = _name_archive(path)
     # `source` stays open to the end. It may be the database itself, and closing it would release our lock.
@@ -129,7 +149,9 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
             raise SettingsError(f"cannot read {source} ({error.strerror})") from error
 
         salvage = Salvage(source, file.fileno(), stack.enter_context(progress_bar("keys saved")))
-        is_archived = replace_database(path, salvage.write, archive_path, is_restore=source != path)
+        is_archived = replace_database(path, salvage.write, archive_path, tokens)
+    if tokens is not None:
+        _report_tokens(tokens, config)
 
     lines = [f"lost key: {key!r}" for key in salvage.lost_keys]
     lost_count = f"at least {salvage.min_lost_count}" if salvage.may_have_lost_more else len(salvage.lost_keys)

@@ -11,13 +11,16 @@ from kvcore_store_sqlite.copies import sync_folder
 from kvcore_store_sqlite.database import make_folder
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import open_locked, path_error
+from kvcore_store_sqlite.revocations import CurrentTokens
 
 
-def replace_database(path: Path, write: Callable[[Path], object], archive_path: Path, *, is_restore: bool) -> bool:
+def replace_database(
+    path: Path, write: Callable[[Path], object], archive_path: Path, tokens: CurrentTokens | None
+) -> bool:
     """Replace the database at `path` with the file that `write` creates, and keep the old database as `archive_path`.
 
-    Return False if the old database was empty, and so was not kept. `is_restore` says that the operator has chosen a
-    backup, which ends the warning about other backups.
+    Return False if the old database was empty, and so was not kept. A restore passes the `tokens` of the old database.
+    A repair passes None, because only a backup that the operator has chosen ends the warning about other backups.
 
     A crash leaves either the old database, or the new database, or the new database beside the old write-ahead log. In
     the last case a node refuses to start, and asks for another restore: see `open_files.is_backup`.
@@ -33,7 +36,8 @@ def replace_database(path: Path, write: Callable[[Path], object], archive_path: 
             try:
                 with translate_errors(lambda reason: path_error(path, f"cannot replace it: {reason}")):
                     write(new_path)
-                    if is_restore:
+                    if tokens is not None:
+                        tokens.copy_to(new_path)
                         _mark_as_restored(new_path)
             except BaseException:  # remove the partial file after Ctrl-C too
                 new_path.unlink(missing_ok=True)
