@@ -145,6 +145,14 @@ class Store(Protocol):
         """Return the time of the server in Unix milliseconds. The core never purges by a later time than this."""
         return time.time_ns() // 1_000_000
 
+    async def scrub(self, position: int) -> int | None:
+        """Remove the next part of the bytes that deleted and replaced values have left in the store's files.
+
+        An erasure ends with these calls. The first `position` is 0. Return the `position` of the next call, or None at
+        the end. A call must not hold up writes for more than a fraction of a second. By default, nothing is removed.
+        """
+        return None
+
     async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
         """Return the version of each key.
 

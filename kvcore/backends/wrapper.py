@@ -278,6 +278,9 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await self.inner.purge(before, limit)
 
+    async def scrub(self, position: int) -> int | None:
+        return await self.inner.scrub(position)
+
     async def ping(self) -> str:
         return await self.inner.ping()
 

@@ -313,7 +313,6 @@ def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
 @pytest.mark.parametrize(
     ("name", "warning"),
     [
-        ("docs/use/history.md", "does not notice a later deletion by prefix"),
         ("docs/operate/logs.md", "no audit log"),
         ("docs/deploy/local.md", "values of `--set` in `ps`"),
         ("docs/deploy/local.md", "another user can listen on its port"),

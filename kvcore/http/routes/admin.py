@@ -27,6 +27,7 @@ from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
+from kvcore.node.admin.scrub import is_scrubbing
 from kvcore.node.instance import Node
 from kvcore.node.logs import log_fields
 from kvcore.node.service import KeyValueService
@@ -125,7 +126,7 @@ class MaintenanceController(AdminController):
 
     @endpoint("DELETE", "/admin/history", operation_id="eraseHistory", access="admin")
     async def erase_history(
-        self, query: EraseQuery, service: KeyValueService, turns: Turns, grant: Grant
+        self, query: EraseQuery, service: KeyValueService, administration: Administration, turns: Turns, grant: Grant
     ) -> ErasedPage:
         """Erase the versions of a key or prefix, and the values that deletions keep of it.
 
@@ -138,11 +139,13 @@ class MaintenanceController(AdminController):
         options = msgspec.json.encode((query.key, query.prefix))
         async with turns.deletion():
             with audit_log(grant, "erase history") as audit:
-                erased, after = await service.eraser.erase(
-                    query.key or query.prefix or "",
-                    is_prefix=query.key is None,
-                    after=None if query.cursor is None else decode_cursor("", query.cursor, options),
-                )
+                after = None if query.cursor is None else decode_cursor("", query.cursor, options)
+                erased = 0
+                if not is_scrubbing(after):
+                    text = query.key or query.prefix or ""
+                    erased, after = await service.eraser.erase(text, is_prefix=query.key is None, after=after)
+                if after is None or is_scrubbing(after):
+                    after = await administration.scrub_store(after)
                 audit.result = f"{erased} erased"
 
         cursor = encode_cursor("", after, options) if after else after

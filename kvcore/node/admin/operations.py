@@ -14,6 +14,7 @@ from kvcore.backends.store import Store
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied, outcome_unknown_if
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.admin.replay import Restore, filter_puts, find_deleted, store_puts
+from kvcore.node.admin.scrub import scrub
 from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
@@ -70,6 +71,12 @@ class Administration:
         if cache is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
         await cache.guarded("clear", cache.backend.clear, deadline_s=_SLOW_OPERATION_TIMEOUT_S)()
+
+    # --- store --------------------------------------------------------------------------------------------------------
+
+    async def scrub_store(self, after: str | None) -> str | None:
+        """Take the last steps of an erasure: see `kvcore.node.admin.scrub.scrub`."""
+        return await scrub(self._store, after)
 
     # --- queue --------------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ The terms and offsets are those of https://www.sqlite.org/fileformat2.html.
 """
 
 import struct
+from bisect import bisect_left
 from collections.abc import Container
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -92,6 +93,46 @@ class TreePage:
         # The content area is damaged, so only the offsets are left.
         cells = self._follow_offsets(offsets)
         return cells, 0 < len(cells) == self._cell_count
+
+    def find_free_space(self) -> list[tuple[int, int]]:
+        """Return the start and the end of each unused part of the page, or nothing if the page looks damaged."""
+        if not self.has_valid_type:
+            return []
+
+        offsets = self._read_offsets(self._cell_count)
+        offsets_end = self._header_start + (12 if self._is_interior else 8) + 2 * self._cell_count
+        if not offsets_end <= self._area_start <= min(offsets, default=PAGE_BYTES) <= PAGE_BYTES:
+            return []
+
+        spans = [(offsets_end, self._area_start)]
+        freeblock = self._first_freeblock
+        starts = sorted([*offsets, PAGE_BYTES]) if freeblock else []
+        while freeblock:
+            if not spans[-1][1] <= freeblock <= PAGE_BYTES - 4:
+                return []
+            next_freeblock, size = struct.unpack_from(">HH", self._content, freeblock)
+            # Only fragments can lie between a freeblock and the next cell or freeblock.
+            following = min(starts[bisect_left(starts, freeblock)], next_freeblock or PAGE_BYTES)
+            if size < 4 or not 0 <= following - (freeblock + size) <= self._fragment_bytes:
+                return []
+            spans.append((freeblock + 4, freeblock + size))
+            freeblock = next_freeblock
+        return spans
+
+    def find_overflowing_cells(self) -> list[Cell]:
+        """Return the cells that continue in overflow pages. This is much faster than `find_cells`."""
+        if not self.has_valid_type or self._type == _TABLE_INTERIOR:
+            return []
+
+        # A cell begins with the size of its record, and 896 is 0x87 0x00. Smaller records never overflow.
+        sizes = self._content[POINTER_BYTES:] if self._is_interior else self._content
+        last = len(sizes) - 2
+        cells = [
+            self.parse_cell(start)
+            for start in self._read_offsets(self._cell_count)
+            if start <= last and sizes[start] >= 0x80 and (sizes[start] >= 0x87 or sizes[start + 1] >= 0x80)
+        ]
+        return [cell for cell in cells if cell and cell.overflow_page]
 
     def find_children(self, cells: list[Cell]) -> list[int]:
         """Return the numbers of the pages directly below this page, given its cells."""

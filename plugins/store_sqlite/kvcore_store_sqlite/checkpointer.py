@@ -15,13 +15,13 @@ the commits get the checkpoints back, because SQLite reuses the WAL only after a
 """
 
 import logging
+import mmap
 import os
 import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
-from functools import cached_property
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 import apsw
 
@@ -30,8 +30,11 @@ logger = logging.getLogger(__name__)
 _READER_POLL_S: Final = 0.25
 _FLUSH_INTERVAL_S: Final = 0.05
 _WAL_STEP_BYTES: Final = 128 << 20
-_BACKFILL_COUNT_OFFSET: Final = 96
+_BACKFILL_COUNT: Final = slice(96, 100)
 """Where the -shm file counts the pages that are already copied: https://www.sqlite.org/walformat.html."""
+_SALT: Final = slice(32, 40)
+"""Where it has a number that changes whenever the WAL starts anew."""
+_NO_PAGES: Final = bytes(4)
 
 
 class Checkpointer:
@@ -45,7 +48,6 @@ class Checkpointer:
         self._writer = writer
         self._connection = connection
         self._file = file
-        self._close_last = close_last
         self.max_pages: int = writer.pragma("wal_autocheckpoint")
         self._max_wal_bytes: int = writer.pragma("journal_size_limit")
         self._must_shrink = False
@@ -57,6 +59,11 @@ class Checkpointer:
 
         connection.pragma("checkpoint_fullfsync", writer.pragma("checkpoint_fullfsync"))
         connection.pragma("schema_version")  # SQLite opens the WAL at the first read
+
+        # This file must outlast all connections, because closing it releases SQLite's locks: see `locking`.
+        shm = close_last.enter_context(Path(f"{connection.filename}-shm").open("r+b"))  # noqa: SIM115 - as above
+        self._shm = close_last.enter_context(mmap.mmap(shm.fileno(), _BACKFILL_COUNT.stop))
+        self._seen_checkpoint = b""
 
     @property
     def is_active(self) -> bool:
@@ -104,6 +111,16 @@ class Checkpointer:
             self._forget_copied_pages(error)
             raise
         self._flushed_state = state
+
+    def flush_after_commit(self) -> None:
+        """Flush what a commit's own checkpoint has copied, before the next commit's checkpoint can hide the error.
+
+        Most commits copy nothing. They only look at shared memory here, because a system call would release the GIL.
+        """
+        copied = self._shm[_BACKFILL_COUNT]
+        if copied != _NO_PAGES and (checkpoint := copied + self._shm[_SALT]) != self._seen_checkpoint:
+            self.flush_copied_pages()
+            self._seen_checkpoint = checkpoint
 
     def shrink_wal(self, wal_bytes: int) -> None:
         """After the last round, free one step of the WAL, because freeing 1 GB at once can take most of a second."""
@@ -162,9 +179,5 @@ class Checkpointer:
     def _forget_copied_pages(self, error: OSError) -> None:
         """After a failed flush, reset SQLite's count of copied pages, so that the next checkpoint copies all pages."""
         logger.error("a flush of the database file has failed: %s", error.strerror)
-        os.pwrite(self._shm.fileno(), bytes(4), _BACKFILL_COUNT_OFFSET)
-
-    @cached_property
-    def _shm(self) -> BinaryIO:
-        """The -shm file. It must outlast all connections, because closing it releases SQLite's locks: see `locking`."""
-        return self._close_last.enter_context(Path(f"{self._connection.filename}-shm").open("r+b"))
+        self._shm[_BACKFILL_COUNT] = _NO_PAGES
+        self._seen_checkpoint = b""

@@ -266,6 +266,11 @@ class SqliteStore(Store, Status):
         # A purge needs disk space too, and this one did not fit. Try a smaller one.
         return await self.purge(before, limit // 2)
 
+    async def scrub(self, position: int) -> int | None:
+        """Clear the unused bytes in the next part of the file. `position` is the number of the last cleared page."""
+        next_page = await self._writer.scrub(position + 1)
+        return None if next_page is None else next_page - 1
+
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         """Remove records from the change log."""
         if ids:

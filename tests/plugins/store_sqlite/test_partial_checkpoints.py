@@ -95,6 +95,11 @@ async def by_a_commit(scene: Scene) -> None:
     await scene.store.purge(ZERO, 1)
 
 
+async def by_a_commit_alone(scene: Scene) -> None:
+    """The same, but the next commit comes before the next purge."""
+    await scene.store.apply([Mutation("large", LARGE)])
+
+
 async def by_another_program(scene: Scene) -> None:
     """Run a checkpoint as a replication tool does."""
     with closing(apsw.Connection(str(scene.path))) as connection:
@@ -108,7 +113,7 @@ async def by_closing(scene: Scene) -> None:
 
 
 Checkpoint = Callable[[Scene], Awaitable[None]]
-CHECKPOINTS = [by_an_idle_store, by_a_commit, by_another_program, by_closing]
+CHECKPOINTS = [by_an_idle_store, by_a_commit, by_a_commit_alone, by_another_program, by_closing]
 
 
 @pytest.mark.parametrize("checkpoint", CHECKPOINTS)

@@ -32,9 +32,9 @@ def add_letter(api: Api, key: str, value: bytes | None = b"7") -> str:
     return letter.id
 
 
-async def replay(api: Api, *ids: str, **options: bool) -> tuple[int, list[str]]:
+async def replay(api: Api, *ids: str, force: bool = False) -> tuple[int, list[str]]:
     """Return the number of replayed letters, and the reasons for skipping the others."""
-    response = await api.send("POST", "/admin/dead-letters/replay", ids=ids, **options)
+    response = await api.send("POST", "/admin/dead-letters/replay", ids=ids, force=force)
     data = response.raise_for_status().json()["data"]
     await api.node.administration.lag_s()
     return data["replayed"], [letter["reason"] for letter in data.get("skipped", [])]
