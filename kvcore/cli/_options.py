@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import typer
 
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT
-from kvcore.cli._output import escape_controls, format_key, is_escaped_key, parse_key
-from kvcore.system.secret import redact
+from kvcore.cli._output import escape_controls, format_key, hide_passwords, is_escaped_key, parse_key
 from kvcore.wire.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
@@ -75,7 +74,7 @@ def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
         raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
 
     text = question if isinstance(question, str) else question()
-    typer.confirm(redact(escape_controls(text)), abort=True, err=True)
+    typer.confirm(escape_controls(hide_passwords(text)), abort=True, err=True)
 
 
 def has_terminal() -> bool:

@@ -9,6 +9,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from enum import IntEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -29,6 +30,9 @@ _CONTROL: Final = re.compile(
 _LINE_END: Final = re.compile(r"[\t\r\n]")
 _BREAKS_LINE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _ESCAPED_IN_KEY: Final = re.compile(rf'^-|["\\]|[^\S ]|{_CONTROL.pattern}')
+
+MAY_KNOW_PASSWORDS: Final = ContextVar("may_know_passwords", default=True)
+"""False while a command has only keys and values. Then runs/pass=2/ is a prefix, which a message must not change."""
 
 
 class ExitCode(IntEnum):
@@ -79,9 +83,18 @@ def format_json_line(result: Any) -> str:
     return _CONTROL.sub(_escape_for_json, document)
 
 
-def print_message(message: str) -> None:
-    """Print a message on stderr, with control characters escaped and passwords hidden."""
-    typer.echo(f"kvctl: {escape_controls(redact(message))}", err=True)
+def print_message(message: str, *details: str) -> None:
+    """Print a message on stderr as one line, and each of the details on a further line.
+
+    Passwords are hidden. Control characters and line ends are escaped, so no quoted text can pose as a message.
+    """
+    lines = [f"kvctl: {message}", *details]
+    typer.echo("\n".join(escape_line(hide_passwords(line)) for line in lines), err=True)
+
+
+def hide_passwords(message: str) -> str:
+    """Return a message without passwords, unless this command knows none."""
+    return redact(message) if MAY_KNOW_PASSWORDS.get() else message
 
 
 def hint_at_pattern(text: str) -> None:

@@ -128,7 +128,7 @@ def _create_in_file(path: Path | None, configured: tuple[Token, ...], entry: dic
     show(result, secret, as_json=as_json)
 
     if path is None:
-        print_message(f"add this to the configuration file, and restart the nodes:\n\n{entry_toml}")
+        print_message("add this to the configuration file, and restart the nodes:", "", *entry_toml.split("\n"))
     else:
         print_message(f"added {name} to {path}. The token cannot be shown again")
 

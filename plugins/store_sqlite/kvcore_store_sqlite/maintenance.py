@@ -185,7 +185,10 @@ def _name_archive(path: Path) -> Path:
 
 
 def _damage_error(summary: str, damage: list[str]) -> KvcoreError:
-    return KvcoreError("\n".join([summary, *damage]))
+    error = KvcoreError(summary)
+    for line in "\n".join(damage).splitlines():  # kvctl prints each note on a line of its own
+        error.add_note(line)
+    return error
 
 
 def _resolve_path(path: Path | None, config: Path | None) -> Path:
