@@ -17,6 +17,7 @@ from kvcore.client._arguments import (
     to_str,
     to_whole_seconds,
 )
+from kvcore.client._pages import restore_values
 from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, to_error, unexpected_response_error
 from kvcore.client._retry import Call
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
@@ -223,13 +224,16 @@ def parse_results(
 ) -> list[Result]:
     """Return the result of each operation, or raise the error of the whole request.
 
-    The response to a batch leaves out the white space around a JSON value. With `exact_values`, the result of such a
-    read is a `ResponseTooLargeError`, so that `needs_single_read` makes the caller read the exact bytes.
+    A parser drops the white space around a JSON value. With `exact_values`, the result of such a read is a
+    `ResponseTooLargeError`, so that `needs_single_read` makes the caller read the exact bytes. A transaction cannot
+    read again, so its values are restored from the response.
     """
     raise_for_status(response)
     items = parse_json(response, wire.BatchResults).data
     if len(items) != len(operations):
         raise unexpected_response_error(response)
+    if not exact_values and any(item.size for item in items):
+        items = restore_values(items, [item.size or 0 for item in items], response)
 
     return [
         # The node sends `size` only for a JSON value with white space around it.

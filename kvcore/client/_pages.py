@@ -1,4 +1,4 @@
-"""Parsing pages of keys and of changes, with the exact bytes of their values.
+"""Parsing pages of keys, changes and results, with the exact bytes of their values.
 
 A node copies a JSON value into a page byte for byte, as the last member of its item. A parser drops the white space
 around that value, such as the final newline of a file. `size_bytes` reveals the loss, and says how many bytes at the
@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status
 from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
+from kvcore.wire.kv import EmbeddedValue
 
-Item = TypeVar("Item", bound=ListedKey | Change)
+Item = TypeVar("Item", bound=EmbeddedValue)
+Sized = TypeVar("Sized", bound=ListedKey | Change)
 
 
 class _UnparsedPage(msgspec.Struct):
@@ -37,17 +39,22 @@ def parse_change_page(response: ReceivedResponse) -> ChangePage:
     return replace(page, changes=_restore_white_space(page.changes, response))
 
 
-def _restore_white_space(items: Sequence[Item], response: ReceivedResponse) -> Sequence[Item]:
+def _restore_white_space(items: Sequence[Sized], response: ReceivedResponse) -> Sequence[Sized]:
     for item in items:
         if item.json_value is not UNSET and len(item.json_value) != item.size_bytes:
-            return list(map(_restore_value, items, parse_json(response, _UnparsedPage).data))
+            return restore_values(items, [each.size_bytes or 0 for each in items], response)
     return items
 
 
-def _restore_value(item: Item, text: Raw) -> Item:
-    if item.json_value is UNSET or item.size_bytes is None or len(item.json_value) == item.size_bytes:
+def restore_values(items: Sequence[Item], sizes: Sequence[int], response: ReceivedResponse) -> list[Item]:
+    """Return the items of a response with the exact bytes of their values. A size of 0 leaves its item as it is."""
+    return list(map(_restore_value, items, sizes, parse_json(response, _UnparsedPage).data))
+
+
+def _restore_value(item: Item, size_bytes: int, text: Raw) -> Item:
+    if item.json_value is UNSET or size_bytes <= len(item.json_value):
         return item
 
-    exact = bytes(text)[-item.size_bytes - 1 : -1]  # before the closing brace
+    exact = bytes(text)[-size_bytes - 1 : -1]  # before the closing brace
     # A proxy may have formatted the page.
     return replace(item, json_value=Raw(exact)) if exact.strip() == bytes(item.json_value) else item
