@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from bench import bulk, clients, comparison, queueing, rates, resp, rivals, stores
 from bench.context import BenchContext
+from bench.interfaces.part import interfaces
 from bench.measure import Sample
 
 
@@ -32,6 +33,7 @@ PARTS: Final = {
     "resp": Part(resp.resp),
     "rivals": Part(rivals.rivals),
     "clients": Part(clients.clients, seconds=1),
+    "interfaces": Part(interfaces, seconds=0),
     "rates": Part(rates.rates, seconds=30),
     "systems": Part(comparison.systems),
     "queue": Part(queueing.queue, runs=1, axis="ms away"),

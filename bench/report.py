@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from bench.interfaces.part import build_rows
 from bench.measure import Sample
 from bench.parts import PARTS
 from bench.rates import REQUIREMENTS
@@ -28,12 +29,7 @@ def load(folder: Path) -> dict[str, Result]:
 
 def describe(result: Result) -> str:
     """Return the table of a part, followed by its notes."""
-    samples, axis = result.medians(), PARTS[result.part].axis
-    names = [name for name in FIGURES if any(name in sample.figures for sample in samples)]
-    rows = [["case", *([axis] if axis else []), "system", *(FIGURES[name] for name in names), "errors"]]
-    for sample in samples:
-        row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
-        rows.append([*row, *(_format_cell(result, sample, name) for name in names), format_number(sample.errors)])
+    rows = build_rows(result) if result.part == "interfaces" else _list_figures(result)
     tables = [format_table(rows), *([check_requirements(result)] if result.part == "rates" else [])]
 
     notes = [f"Version {result.version}. {result.environment}", *(f"Skipped {reason}" for reason in result.skipped)]
@@ -45,6 +41,16 @@ def describe(result: Result) -> str:
             affected[note].add(f"{sample.system}, {sample.case}")
     notes += [f"In at least one run, {note}: {'; '.join(sorted(cases))}" for note, cases in affected.items()]
     return "\n".join([*tables, *(f"* {note}." for note in notes), ""])
+
+
+def _list_figures(result: Result) -> list[list[str]]:
+    samples, axis = result.medians(), PARTS[result.part].axis
+    names = [name for name in FIGURES if any(name in sample.figures for sample in samples)]
+    rows = [["case", *([axis] if axis else []), "system", *(FIGURES[name] for name in names), "errors"]]
+    for sample in samples:
+        row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
+        rows.append([*row, *(_format_cell(result, sample, name) for name in names), format_number(sample.errors)])
+    return rows
 
 
 def _format_cell(result: Result, medians: Sample, figure: str) -> str:

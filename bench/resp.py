@@ -39,7 +39,7 @@ _WARM_UP_COMMANDS: Final = 10_240
 _TIMEOUT_S: Final = 120
 
 
-class _DurableRedis(System):
+class DurableRedis(System):
     """One Redis that syncs each write to the disk before it replies."""
 
     name = "Redis with fsync"
@@ -62,7 +62,7 @@ def resp(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sampl
     if not start_available([node]):
         return
 
-    rival = _DurableRedis(context, stack)
+    rival = DurableRedis(context, stack)
     rival.start()
 
     ours = stack.enter_context(redis.Redis(HOST, port))

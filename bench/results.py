@@ -14,6 +14,7 @@ from bench.measure import Sample
 FIGURES: Final = {
     "per_s": "operations/s",
     "reference_per_s": "reference operations/s",
+    "time_ms": "ms",
     "delivery_s": "s to deliver",
     "reference_delivery_s": "reference s",
     "ratio": "throughput ratio",
