@@ -113,7 +113,9 @@ def test_postgresql(tmp_path: Path, has_old_database: bool) -> None:
             commands = commands.replace("/backup/", "")
             subprocess.run(["sh", "-c", commands], cwd=tmp_path, env=variables, check=True, capture_output=True)
 
-        service = Service(tmp_path, {"store.backend": "postgres", "store.postgres.url": url})
+        # With a queue, the fencing tokens depend on `kvctl store accept`, and not on the start of the node.
+        queue = {"queue.backend": "memory", "worker.in_node": "true"} if has_old_database else {}
+        service = Service(tmp_path, {"store.backend": "postgres", "store.postgres.url": url, **queue})
         with service.run() as client:
             before_backup(client)
             run_guide("pg_dump")

@@ -24,6 +24,7 @@ from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client
+from tests.plugins.store_sqlite.test_scrub import find_marks, marked, scrub_all
 from tests.support.tokens import bearer, new_token, write_token_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -117,6 +118,16 @@ async def test_the_record_of_a_deletion_fits_on_a_full_disk(store: SqliteStore, 
 
     await store.transact(replace(transaction, frees_space=True), lambda _: commit)
     assert await store.get(["record"]) == [commit.writes[0].entry]
+
+
+async def test_erased_values_are_cleared_on_a_full_disk(store: SqliteStore, path: Path) -> None:
+    """Erasing is one way to make room."""
+    keys = await fill_store(store, "old", marked(1, len(VALUE)))
+    take_free_space(path)
+    await store.apply([Mutation(key, Entry(version(2))) for key in keys])
+
+    await scrub_all(store)
+    assert not find_marks(path)
 
 
 async def test_saved_results_leave_room_for_deletes(store: SqliteStore, path: Path) -> None:
