@@ -39,6 +39,12 @@ EXPECTED_REJECTIONS = {
         "a patch can have either",
         "in the body: a patch needs",
         "in the body: a patch can have either",
+        "minimum needs increment",
+        "maximum needs increment",
+        "the minimum",
+        "in the body: minimum needs increment",
+        "in the body: maximum needs increment",
+        "in the body: the minimum",
         "a put can have either ttl or expires_at",
         # JSON Schema has no bounds for times.
         "expires_at is before the year 2000",
