@@ -81,7 +81,8 @@ def test_sqlite(tmp_path: Path, old_database: str, is_encrypted: bool) -> None:
         highest = after_backup(client)
 
     if old_database != "intact":
-        path.unlink()
+        for file in tmp_path.glob("kv.db*"):
+            file.unlink()
     if old_database == "garbage":
         path.write_bytes(b"garbage" * 1000)
     elif old_database == "other":
