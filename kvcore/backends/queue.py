@@ -49,8 +49,9 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         dead_letters: The number of dead letters. None: not known.
         oldest_unacked_ms: A time in Unix milliseconds that is no later than the `oldest_write_ms` of the writes that
             consumers hold. The purge stays behind this time, so that the purge horizon does not pass the writes of a
-            worker that is stuck. None: consumers hold no writes, or this queue never knows the time. 0: a consumer did
-            not reply, so the time is unknown for now.
+            worker that is stuck. A write that is on its way to a consumer counts as held, because a node that waits for
+            the workers relies on this time. None: consumers hold no writes, or this queue never knows the time. 0: a
+            consumer did not reply, so the time is unknown for now.
     """
 
     waiting: dict[Channel, int]

@@ -226,6 +226,13 @@ class RabbitConsumer:
         self._failure_reason = self._failure_reason or reason
         self._changed.set()
 
+    async def receive_sent(self) -> None:
+        """Wait until `unacked` has the messages that the server has sent so far. May raise `UnavailableError`."""
+        if self._channel is not None:
+            with translate_errors("not-applied"):
+                # This command changes nothing, and its reply comes after those messages.
+                await self._channel.basic_qos(prefetch_count=min(self._limit, _PREFETCH))
+
     def check(self) -> None:
         """Raise `UnavailableError` if the consumer was closed or lost its channel."""
         if self._failure_reason:
@@ -451,6 +458,13 @@ class UnackedCounter:
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
         else:
+            # Requests come on another connection, and can overtake a message that is on its way to a worker.
+            try:
+                for consumer in [consumer for consumer in self._consumers if consumer.channel == "writes"]:
+                    await consumer.receive_sent()
+            except UnavailableError:
+                return  # without a reply, the count is unknown
+
             unacked = [
                 UnackedCount(consumer.channel, len(consumer.unacked), min(consumer.unacked.values(), default=None))
                 for consumer in self._consumers

@@ -49,7 +49,7 @@ _REFUSED_RETRY_DELAY_S: Final = 2.0
 _CONFIRM_VALID_S: Final = 1.0
 """For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
-"""If this many writes wait, `ping` adds no message to them. Otherwise pings would fill a queue that has no workers."""
+"""If this many writes wait, `ping` adds no message to them. Otherwise pings would fill a queue whose workers hang."""
 _NO_OBJECTION: Final = ""
 _NOT_ASKED: Final = "RabbitMQ has not confirmed yet that its queues belong to this database"
 
@@ -281,9 +281,10 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             # On the connection of the consumers, the reply would wait behind the messages that they have prefetched.
             counts = await publisher.connection.inspect(queue)
             # Only a confirmed message proves a majority, because a leader without one still reports its counts. During
-            # a backlog, use the queue of removed messages, from which every process takes pings away.
-            has_backlog = counts.waiting >= _MAX_PING_BACKLOG
-            await publisher.ping(self._settings.removed_queue if has_backlog else queue)
+            # a backlog, use the queue of removed messages, from which every process takes pings away. Do so without
+            # workers too, because a node would take a waiting ping for a write that the store lacks.
+            would_wait = counts.waiting >= _MAX_PING_BACKLOG or not counts.consumers
+            await publisher.ping(self._settings.removed_queue if would_wait else queue)
         return connection.server
 
     async def servers(self) -> Sequence[ServerState]:
