@@ -15,6 +15,7 @@ from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
 from kvcore.http.server.gateway import NodeGateway
 from kvcore.node.runtime import open_node, run_plugins
+from kvcore.node.tuning import TUNING
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.reloading import claim_files
 from kvcore.system.secret import redact
@@ -41,6 +42,8 @@ def create_app(settings: Mapping[str, Any] | None = None) -> Application:
 class Application:
     """The ASGI application that `create_app` returns."""
 
+    _tuning = TUNING
+
     def __init__(self, resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         self._resolved = resolved
         self._plugins = plugins
@@ -64,7 +67,7 @@ class Application:
             raise RuntimeError("kvcore is already running")
 
         self._plugins.collect("kvcore_commands")  # only to refuse a plugin in which this hook fails
-        async with open_node(self._resolved, self._plugins) as node:
+        async with open_node(self._resolved, self._plugins, tuning=self._tuning) as node:
             app = build_app(node, self._plugins, is_mounted=True)
             gateway = NodeGateway(node, app, is_mounted=True)
             async with run_plugins(node, self._plugins, gateway):

@@ -6,7 +6,7 @@ They are encoded as arrays in the queue and the cache, so new fields must be app
 tombstone, whose version stops older writes. Three lower bounds stop an old write where no tombstone can:
 
 * The *cache floor* is one version in the cache. The cache refuses accepted writes below it. A deletion by prefix raises
-  the floor before it scans the cache, so that no older write appears in the cache after the scan.
+  the floor before it stores the accepted writes of its prefix, so that no older write appears in the cache afterwards.
 * A *prefix fence* is a prefix and a version in the store. No write below the version can create a key under the prefix.
   A deletion by prefix adds a fence, because it cannot write tombstones for keys that exist only in the queue.
 * The *purge horizon* is one version in the store: the newest tombstone or fence that the purge has removed. No write
@@ -14,12 +14,12 @@ tombstone, whose version stops older writes. Three lower bounds stop an old writ
 
 For example, a deletion of the prefix `a/` gets version 10, while three older writes of new keys are in the queue:
 
-1. `a/1` (version 7) is also in the cache. The scan finds it, so the deletion stores it and then writes a tombstone.
-2. `a/2` (version 8) reaches the cache only after the scan. The cache floor of 10 refuses it, so its node writes it to
+1. `a/1` (version 7) is also in the cache. The deletion stores it, and then writes a tombstone.
+2. `a/2` (version 8) reaches the cache only after that step. The cache floor of 10 refuses it, so its node writes it to
    the store before responding. If the write arrives there before the fence, the deletion finds the key. Otherwise the
    fence stops it, and the node sends it again with a new version, as a write that comes after the deletion.
-3. `a/3` (version 9) was in the cache, but has been evicted, so the deletion never sees it. When a worker applies it,
-   the prefix fence of 10 stops it.
+3. `a/3` (version 9) never reaches the cache, because its node crashes, so the deletion never sees it. When a worker
+   applies it, the prefix fence of 10 stops it.
 
 A day later the purge removes the fence, and raises the purge horizon to at least 10. If the queue now delivers `a/3`
 again, the horizon stops it.

@@ -18,6 +18,7 @@ from kvcore.backends.cache import (
     CachePage,
     CacheStats,
     InstallRequest,
+    Pinning,
     RefreshRequest,
     ReserveRequest,
 )
@@ -209,6 +210,7 @@ __all__ = (
     "NotReadyError",
     "OverloadedError",
     "Patch",
+    "Pinning",
     "PluginContext",
     "PoolStats",
     "PrefixFences",

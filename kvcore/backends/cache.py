@@ -7,6 +7,7 @@ from typing import ClassVar, Protocol
 import msgspec
 
 from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.slots import Reservation
 from kvcore.model import Entry, Version
 
@@ -35,7 +36,8 @@ class InstallRequest(msgspec.Struct, frozen=True, gc=False):
         entry: The entry.
         lease_id: The id of the caller's lease. Without a matching lease, the entry can only replace an older entry.
         ttl_ms: How long the entry stays in the cache, in milliseconds.
-        accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor.
+        accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor. A cache
+            with the capability PINNING pins it, and ignores `ttl_ms`.
     """
 
     key: str
@@ -63,14 +65,18 @@ class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
     lease_id: str = ""
 
 
-class CachePage(msgspec.Struct, frozen=True):
-    """The versions of some cached entries, by key.
+class CachePage(msgspec.Struct, frozen=True, gc=False):
+    """The first pinned entries in a range of keys: see `Pinning.pinned`.
 
-    Pass `cursor` to `AcceptedWrites.scan` for the next page. It is None on the last page.
+    Attributes:
+        entries: The entries by key, in the order of the range.
+        more: The range may have further pinned entries. `entries` is not empty then.
+        gap: The id of the cache's open gap, or an empty string if the cache has none.
     """
 
-    versions: Mapping[str, Version]
-    cursor: str | None
+    entries: Mapping[str, Entry]
+    more: bool = False
+    gap: str = ""
 
 
 class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -88,9 +94,9 @@ class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class Cache(Protocol):
     """A slot for each key, which holds an entry or a lease until its TTL ends. `slots` has the rules.
 
-    Each operation is atomic per key. A cache may lose any slot at any time. But it must never bring back content that
-    it has lost or replaced, as would happen after a restart from an old snapshot, or a failover to a replica that is
-    behind.
+    Each operation is atomic per key. A cache may lose any slot at any time, unless it has pinned the entry: see
+    `Pinning`. But it must never bring back content that it has lost or replaced, as would happen after a restart from
+    an old snapshot, or a failover to a replica that is behind.
 
     A full cache must not raise an error. It acts as if it had filled each slot and evicted it at once. In particular,
     it must still remove an entry that a newer version replaces.
@@ -132,7 +138,7 @@ class Cache(Protocol):
 
     @abstractmethod
     async def clear(self) -> None:
-        """Empty all slots, including leases. Keep the checkpoint."""
+        """Empty all slots, including leases. Keep the checkpoint, and the entries that are pinned: see `Pinning`."""
 
     @abstractmethod
     async def checkpoint(self) -> str:
@@ -174,22 +180,41 @@ class AcceptedWrites(Protocol):
     """The capability ACCEPTED_WRITES of a cache: it shows writes that are still queued.
 
     If the cache lacks this capability, a node also writes each accepted write to the store before it responds, so that
-    the next read sees the write.
+    the next read sees the write. Declare PINNING too if you can: otherwise each transaction, listing and read from the
+    store waits for the workers.
     """
 
     async def raise_cache_floor(self, version: Version) -> None:
         """Raise the cache floor to `version`, unless it is higher already.
 
         From then on, `install` must skip each `accepted` entry below the floor. A deletion by prefix calls this before
-        `scan`, so that no older write appears in a slot that the scan has already passed. A cache may forget the
+        it stores the accepted writes of its prefix, so that no older write appears afterwards. A cache may forget the
         floor after a minute, or lose it as it may lose any slot.
         """
         ...
 
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        """Return a page of the cached entries whose keys begin with `prefix`, including tombstones, in any order.
 
-        `cursor` is None for the first page. Every key that has an entry during the whole scan must appear in at least
-        one page. A page may be empty. A call must take no more than a fraction of a second.
+class Pinning(AcceptedWrites, Protocol):
+    """The capability PINNING of a cache: it keeps each accepted write until the store has it, and can list these.
+
+    `install` *pins* each `accepted` entry that it puts into a slot. No TTL, no limit and no `clear` removes a pinned
+    entry. If there is no room to pin an entry, `install` returns False, and leaves an older pinned entry in its place.
+    A pin ends when a newer entry replaces it, or with a `refresh` for its version or a newer one. If that refresh has
+    no entry, it empties the slot.
+
+    A cache has a *gap* if it may lack a pinned entry: because it is new, or has lost data all the same. The cache must
+    notice each such loss before `pinned` leaves the entry out, and then opens a gap with a new id. Nodes do not rely on
+    a cache with a gap. They wait until the workers have stored all earlier writes, and then close the gap.
+    """
+
+    async def pinned(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
+        """Return the first pinned entries of each range, including tombstones. A range may be empty or reversed.
+
+        To keep a call short, return about 1,000 entries and 1 MiB at most. So the result may cover only the first
+        ranges, and its last page may be incomplete.
         """
+        ...
+
+    async def close_gap(self, gap: str) -> None:
+        """Close the open gap if its id is `gap`. Otherwise do nothing, because the cache has lost data again since."""
         ...

@@ -18,6 +18,8 @@ class Capability(StrEnum):
     """A store reports its identity, and a cache or queue keeps the data of different stores apart: see `identity`."""
     ACCEPTED_WRITES = "accepted-writes"
     """A cache shows writes that are still queued: see `AcceptedWrites`."""
+    PINNING = "pinning"
+    """A cache with ACCEPTED_WRITES keeps these writes until the store has them: see `Pinning`."""
     ADMINISTRATION = "administration"
     """A queue measures its lag with probes, and keeps dead letters: see `QueueAdministration`."""
     LISTING = "listing"

@@ -20,6 +20,11 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
     end: str | None = None
     reverse: bool = False
 
+    @classmethod
+    def only(cls, key: str) -> KeyRange:
+        """Return the range that has one key."""
+        return cls(key, f"{key}\x01")
+
     def __contains__(self, key: str) -> bool:
         return self.start <= key and (self.end is None or key < self.end)
 
@@ -38,6 +43,10 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
             return self
         # Keys contain no NUL, so appending U+0001 gives the next possible key.
         return self.within(end=key) if self.reverse else self.within(start=f"{key}\x01")
+
+    def until(self, key: str) -> KeyRange:
+        """Return the part of the range that is listed up to a key, including that key."""
+        return self.within(start=key) if self.reverse else self.within(end=f"{key}\x01")
 
     def after_prefix(self, prefix: str) -> KeyRange:
         """Return the part that is listed after all keys that begin with a prefix."""

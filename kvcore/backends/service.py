@@ -79,7 +79,7 @@ class Service(Protocol):
     async def scan(
         self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
     ) -> ScanPage:
-        """List up to `limit` keys that begin with a prefix, without the writes that are still in the queue.
+        """List up to `limit` keys that begin with a prefix. A page can be short or empty although more follow.
 
         `key_range` narrows the listing and sets its direction. To get the next page, pass the previous page's `after`.
 

@@ -35,7 +35,7 @@ def cp(
     """Copy a key, or all keys with a prefix.
 
     A copy has the media type and the expiry of its source. If a target exists, kvctl skips that key, copies the others,
-    and exits with 4. Like `list`, --prefix misses new keys that are still in the queue.
+    and exits with 4.
 
     \b
     kvctl cp limits limits.old
@@ -59,8 +59,8 @@ def mv(
     Each key moves atomically, with its media type and its expiry, but without its history. If a target exists, kvctl
     skips that key, moves the others, and exits with 4.
 
-    A prefix does not move all at once. If the move is interrupted, run the same command again. Like `list`, --prefix
-    misses new keys that are still in the queue. If neither prefix has keys, the exit code is 3.
+    A prefix does not move all at once. If the move is interrupted, run the same command again. If neither prefix
+    has keys, the exit code is 3.
 
     \b
     kvctl mv draft published

@@ -91,7 +91,7 @@ def get(
     control characters are escaped. If the key does not exist, the exit code is 3.
 
     With several keys or --prefix, each line has a key, a tab and the value. If one of several keys does not exist, the
-    others are printed and the exit code is 3. Like `list`, --prefix misses writes that are still in the queue.
+    others are printed and the exit code is 3.
 
     \b
     kvctl get greeting

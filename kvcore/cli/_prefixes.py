@@ -47,8 +47,7 @@ def du(
 ) -> None:
     """Show the number of keys and the bytes of their values by folder, largest first.
 
-    A folder ends at the first / or : after PREFIX. The command lists all keys, so it misses writes that are still in
-    the queue. It does not count the history.
+    A folder ends at the first / or : after PREFIX. The command lists all keys. It does not count the history.
 
     \b
     kvctl du

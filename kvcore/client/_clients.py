@@ -435,9 +435,7 @@ class Client(_BaseClient[Connections]):
     ) -> Any:
         """Replace a JSON value with `function(value)`, and return the new value. The expiry and media type stay.
 
-        No concurrent update is lost, and none is applied twice. The exception is a write with `ack="accepted"` that the
-        cache loses while it is still queued: that write later replaces the update, so write such keys with
-        `ack="stored"`, as this method does.
+        No concurrent update is lost, and none is applied twice.
 
         If the key changes meanwhile, `function` runs again, so it should have no side effects. Conflicts and outages
         are retried for `Retries.deadline_s`, however many tries that takes.

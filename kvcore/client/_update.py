@@ -154,8 +154,7 @@ class _Update(msgspec.Struct, frozen=True):
 
     def run_round(self, operations: Operations) -> Steps[Any]:
         """Return the new value, or the `ConditionFailedError` of the write."""
-        # Only a transaction reads the state that the condition is checked against. A cache can be stale, and a read
-        # from the store misses a put that is still queued.
+        # Read the state that the condition is checked against, because a cache can be stale.
         results = yield from operations.transaction([Get(self.key)])
         current = cast("Value | None", results[0])
         data, new_value = self._call_function(current)

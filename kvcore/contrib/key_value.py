@@ -26,7 +26,7 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
     """A py-key-value store in the keys `<namespace>/<collection>/<key>`.
 
     All methods can raise the errors of `client`, which the store does not close. A write returns when kvcore has stored
-    it, because `keys` and `collections` would not show a write that is still queued.
+    it, so that not even a loss of the cache can hide a new token or bring a deleted one back.
 
     Raises:
         ValueError: `namespace` is empty or has a slash.

@@ -71,6 +71,7 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
             A broker's work grows with the number of messages, so it then confirms them sooner.
         store: The limits of the store.
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
+        worker_delay_s: How long a worker holds each delivery before it begins. Only the pytest fixtures set this.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.
         trim_interval_s: The time between two decisions on what is old enough to purge.
@@ -83,6 +84,7 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     queue: TierTuning = TierTuning(in_flight=1)
     store: TierTuning = TierTuning()
     worker_batch: int = 1000
+    worker_delay_s: float = 0.0
     ttl_jitter: float = 0.1
     purge_interval_s: float = 1.0
     trim_interval_s: float = 10.0

@@ -97,6 +97,7 @@ class Worker:
     ) -> None:
         self._settings = settings.worker
         self._batch = tuning.worker_batch
+        self._delay_s = tuning.worker_delay_s
         self._now_ms = clock.now_ms
         self._queue = queue.backend
         self._cache_refresher = cache.refresher
@@ -207,6 +208,9 @@ class Worker:
 
     async def _handle_writes(self, delivery: Delivery) -> None:
         """Apply a delivery to the store, refresh the cache, and only then acknowledge the delivery."""
+        if self._delay_s:
+            await asyncio.sleep(self._delay_s)  # imitates the way through a broker
+
         messages = delivery.messages
         mutations = [message.mutation for message in messages]
         # The metrics take a write's age from its version. That would be wrong for restored entries and probes.

@@ -12,9 +12,10 @@ import pytest
 from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import BackendFactory, require
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.backends.store import MAX_READ_BYTES
-from kvcore.model import ZERO, Entry, Version, successor
+from kvcore.model import ZERO, Entry, successor
 from kvcore.testing.backend import BackendConformance, OpenRelayed
 from kvcore.testing.cache_model import LONG_MS, Request, histories, perform, transition, with_prefix
 from kvcore.testing.relay import FaultyRelay
@@ -52,6 +53,20 @@ REQUESTS: Final[dict[str, Request]] = {
     "refresh-own-lease": RefreshRequest("", version(5), FIVE, LONG_MS, "mine"),
     "refresh-own-lease-without-an-entry": RefreshRequest("", version(5), None, LONG_MS, "mine"),
 }
+
+PIN_REQUESTS: Final[dict[str, tuple[Request, Entry | None, bool]]] = {
+    "reserve": (REQUESTS["reserve-as-writer"], FIVE, True),
+    "release-a-lease": (RefreshRequest("", ZERO, None, LONG_MS, "seed"), FIVE, True),
+    "store-an-older-write": (RefreshRequest("", version(4), Entry(version(4), b"four"), LONG_MS), FIVE, True),
+    "invalidate-an-older-write": (RefreshRequest("", version(4), None, LONG_MS), FIVE, True),
+    "accept-a-newer-write": (InstallRequest("", SIX, "", LONG_MS, accepted=True), SIX, True),
+    "store-it": (REQUESTS["refresh-with-the-entry"], FIVE, False),
+    "invalidate-it": (REQUESTS["refresh-without-an-entry"], None, False),
+    "store-a-newer-write": (RefreshRequest("", SIX.version, SIX, LONG_MS), SIX, False),
+    "invalidate-a-newer-write": (RefreshRequest("", SIX.version, None, LONG_MS), None, False),
+    "fill-with-a-newer-write": (InstallRequest("", SIX, "", LONG_MS), SIX, False),
+}
+"""Requests for a slot that has pinned `FIVE`, each with the entry that it leaves, and whether that is pinned."""
 
 
 class CacheConformance(BackendConformance):
@@ -237,11 +252,11 @@ class CacheConformance(BackendConformance):
         assert await cache.save_checkpoint(winner, winner)
 
     async def test_clear_keeps_the_checkpoint(self, cache: Cache, prefix: str) -> None:
-        """The checkpoint is not a slot: it is neither cleared nor scanned."""
+        """The checkpoint is not a slot: it is neither cleared nor listed."""
         assert await cache.save_checkpoint(await cache.checkpoint(), prefix)
         await cache.clear()
         assert await cache.checkpoint() == prefix
-        assert Capability.ACCEPTED_WRITES not in cache.capabilities or await _scan(cache, "") == {}
+        assert Capability.PINNING not in cache.capabilities or await _list_pinned(cache, prefix) == {}
 
     async def test_clear_brings_back_no_replaced_checkpoint(self, nodes: Nodes, prefix: str) -> None:
         """A `clear` that empties the server and then writes the checkpoint back would undo another node's save."""
@@ -336,37 +351,6 @@ class CacheConformance(BackendConformance):
     # --- accepted writes ---
 
     @needs(Capability.ACCEPTED_WRITES)
-    async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
-        """A scan finds the version of every kind of entry, and neither leases nor slots whose TTL has ended."""
-        for name, slot in SLOTS.items():
-            await _set_slot(cache, prefix + name, slot)
-        await self._wait_for_short_ttl(cache, prefix)
-        expected = {prefix + name: slot.version for name, slot in SLOTS.items() if isinstance(slot, Entry)}
-        assert await _scan(cache, prefix) == expected
-        assert (await _scan(cache, "")).items() >= expected.items()
-
-    @needs(Capability.ACCEPTED_WRITES)
-    async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
-        """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
-        keys = edge_case_keys(prefix)
-        await _fill(cache, dict.fromkeys(keys, FIVE))
-        for start in keys:
-            assert set(await _scan(cache, start)) == {key for key in keys if key.startswith(start)}
-
-    @needs(Capability.ACCEPTED_WRITES)
-    async def test_a_scan_misses_no_entry_while_others_change(self, cache: Cache, prefix: str) -> None:
-        """Reads, removals and new entries between the pages hide no entry that was there throughout."""
-        keys = [f"{prefix}{n}" for n in range(7000)]
-        await _fill(cache, dict.fromkeys(keys, FIVE))
-        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, None)
-        await read_all(cache.read, keys[::-7])
-        await cache.refresh([RefreshRequest(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
-        await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
-        rest = {} if page.cursor is None else await _scan(cache, prefix, page.cursor)
-        assert set(keys) - set(page.versions) - set(rest) == set()
-        await cache.clear()
-
-    @needs(Capability.ACCEPTED_WRITES)
     async def test_the_floor_stops_older_accepted_entries(self, nodes: Nodes, prefix: str) -> None:
         """Newer ones and fills from the store pass, and a lower floor changes nothing. All nodes have one floor."""
         cache, other = nodes
@@ -381,6 +365,80 @@ class CacheConformance(BackendConformance):
         ]
         assert list(await cache.install(installs)) == [False, True, True]
         assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
+
+    # --- pins ---
+
+    @needs(Capability.PINNING)
+    async def test_neither_its_ttl_nor_clear_removes_a_pinned_entry(self, nodes: Nodes, prefix: str) -> None:
+        """Until the store has an accepted write, only the cache can show it. Other slots are not pinned."""
+        cache, other = nodes
+        for name, slot in SLOTS.items():
+            await _set_slot(cache, prefix + name, slot)
+        pinned = {f"{prefix}delete": Entry(version(6)), f"{prefix}put": FIVE}
+        await _fill(cache, pinned, ttl_ms=SHORT_MS, accepted=True)
+        assert await _list_pinned(other, prefix) == pinned
+
+        await self._wait_for_short_ttl(cache, prefix)
+        await other.clear()
+        assert await _list_pinned(other, prefix) == pinned
+        assert list(await cache.read([*pinned, f"{prefix}newer-entry"])) == [*pinned.values(), None]
+
+    @needs(Capability.PINNING)
+    @pytest.mark.parametrize("request_name", PIN_REQUESTS)
+    async def test_a_pin_ends_exactly_when_the_store_has_its_version(
+        self, cache: Cache, prefix: str, request_name: str
+    ) -> None:
+        """An entry that is no longer pinned has the TTL of its request. None of this opens a gap."""
+        request, entry, is_pinned = PIN_REQUESTS[request_name]
+        await _close_gap(cache, prefix)
+        await _fill(cache, {prefix: FIVE}, accepted=True)
+        await perform(cache, [msgspec.structs.replace(request, key=prefix)])
+
+        assert list(await cache.read([prefix])) == [entry]
+        assert await _list_pinned(cache, prefix) == ({prefix: entry} if is_pinned else {})
+        assert await _read_gap(cache, prefix) == ""
+        await cache.clear()
+        assert list(await cache.read([prefix])) == [entry if is_pinned else None]
+
+    @needs(Capability.PINNING)
+    async def test_lists_pinned_entries_in_the_order_of_their_keys(self, cache: Cache, prefix: str) -> None:
+        """Keys sort by their UTF-8, in both directions. A range includes its start, and not its end."""
+        keys = sorted(edge_case_keys(prefix))
+        await _fill(cache, dict.fromkeys(reversed(keys), FIVE), accepted=True)
+        for start, end in itertools.product(keys[::3], repeat=2):
+            expected = [key for key in keys if start <= key < end]
+            assert list(await _list_pinned(cache, KeyRange(start, end))) == expected
+            assert list(await _list_pinned(cache, KeyRange(start, end, reverse=True))) == expected[::-1]
+
+    @needs(Capability.PINNING)
+    @pytest.mark.parametrize(("count", "value_bytes"), [(3000, 1), (40, 64 << 10)])
+    async def test_lists_a_long_backlog_in_pages(self, cache: Cache, prefix: str, count: int, value_bytes: int) -> None:
+        """One call does bounded work. Of several ranges, each gets its own page."""
+        entries = {f"{prefix}{n:04}": Entry(version(n + 1), bytes(value_bytes)) for n in range(count)}
+        await _fill(cache, entries, accepted=True)
+        pinning = require(cache, Capability.PINNING)
+        (page,) = await pinning.pinned([KeyRange().with_prefix(prefix)])
+        single = [KeyRange.only(key) for key in (f"{prefix}0002", f"{prefix}none", f"{prefix}0001")]
+        singles = await read_all(pinning.pinned, single)
+        listed = await _list_pinned(cache, prefix)
+        await cache.refresh([RefreshRequest(key, entry.version, None, 1) for key, entry in entries.items()])
+
+        assert page.more
+        assert 0 < len(page.entries) < count
+        assert [list(each.entries) for each in singles] == [[f"{prefix}0002"], [], [f"{prefix}0001"]]
+        assert listed == entries
+
+    @needs(Capability.PINNING)
+    async def test_closes_only_the_gap_that_is_open(self, nodes: Nodes, prefix: str) -> None:
+        """All nodes see the same gap, and `clear` opens none. Test yourself that a loss of data opens a gap."""
+        cache, other = nodes
+        gap = await _read_gap(cache, prefix)
+        await require(other, Capability.PINNING).close_gap(f"not {gap}")
+        assert await _read_gap(other, prefix) == gap
+
+        await _close_gap(other, prefix)
+        await cache.clear()
+        assert await _read_gap(cache, prefix) == ""
 
     # --- concurrency ---
 
@@ -564,21 +622,31 @@ class CacheConformance(BackendConformance):
         await self._wait_until_absent(cache, marker)
 
 
-async def _fill(cache: Cache, entries: Mapping[str, Entry], *, ttl_ms: int = LONG_MS) -> None:
+async def _fill(cache: Cache, entries: Mapping[str, Entry], *, ttl_ms: int = LONG_MS, accepted: bool = False) -> None:
     """Install entries into absent slots, by leases."""
     await cache.reserve([ReserveRequest(key, "seed", False, LONG_MS) for key in entries])
-    await cache.install([InstallRequest(key, entry, "seed", ttl_ms) for key, entry in entries.items()])
+    await cache.install([InstallRequest(key, entry, "seed", ttl_ms, accepted) for key, entry in entries.items()])
 
 
-async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[str, Version]:
-    """Return all pages from a cursor on."""
-    versions: dict[str, Version] = {}
+async def _list_pinned(cache: Cache, prefix_or_range: str | KeyRange) -> dict[str, Entry]:
+    """Return the entries of all pages."""
+    rest = KeyRange().with_prefix(prefix_or_range) if isinstance(prefix_or_range, str) else prefix_or_range
+    entries: dict[str, Entry] = {}
     while True:
-        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, cursor)
-        versions.update(page.versions)
-        cursor = page.cursor
-        if cursor is None:
-            return versions
+        (page,) = await require(cache, Capability.PINNING).pinned([rest])
+        entries.update(page.entries)
+        if not page.more:
+            return entries
+        rest = rest.after(list(page.entries)[-1])
+
+
+async def _read_gap(cache: Cache, prefix: str) -> str:
+    (page,) = await require(cache, Capability.PINNING).pinned([KeyRange().with_prefix(prefix)])
+    return page.gap
+
+
+async def _close_gap(cache: Cache, prefix: str) -> None:
+    await require(cache, Capability.PINNING).close_gap(await _read_gap(cache, prefix))
 
 
 def _replacement(method: str, key: str, entry: Entry, ttl_ms: int = LONG_MS) -> Request:

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, cast
 from hypothesis import HealthCheck, given, settings
 from hypothesis.strategies import SearchStrategy
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 SWALLOWED: Final = "the backend has swallowed a cancellation, or hangs while it cleans up: let `CancelledError` pass"
@@ -37,7 +38,7 @@ async def eventually(
     return result
 
 
-async def read_all(read: Callable[[Sequence[str]], Awaitable[Sequence[T]]], keys: Sequence[str]) -> list[T]:
+async def read_all(read: Callable[[Sequence[K]], Awaitable[Sequence[T]]], keys: Sequence[K]) -> list[T]:
     """Read all keys with `Cache.read` or `Store.get`, which may return results for the first ones only."""
     results: list[T] = []
     while len(results) < len(keys):

@@ -50,11 +50,7 @@ CLAIMS: Final[dict[str, dict[str, str]]] = {
     "Other writes fail, such as conditional writes and all writes of Redis clients.": {"conditional write": FAILS},
     "Other writes still work.": {"conditional write": WORKS},
     "Writes fail.": {"plain write": FAILS, "conditional write": FAILS},
-    "Writes still work, except for deletions by prefix.": {
-        "plain write": WORKS,
-        "conditional write": WORKS,
-        "deletion by prefix": FAILS,
-    },
+    "Writes still work.": dict.fromkeys(("plain write", "conditional write", "deletion by prefix"), WORKS),
     "Writes still work, and go directly to the store.": {"plain write": WORKS, "conditional write": WORKS},
     "the store is down": {"read": FAILS, "conditional write": FAILS},
     READS_ONLY: {"read": WORKS, "listing": WORKS, "conditional write": FAILS},
@@ -103,7 +99,7 @@ def all_workers_killed(topology: Topology) -> Fault:
 
 EXPECTED: Final[dict[Callable[[Topology], Fault], str]] = {
     **dict.fromkeys((*faults.QUICK_FAULTS, *faults.SLOW_FAULTS), " is down"),
-    faults.all_redis_killed: "Writes still work, except for deletions by prefix.",
+    faults.all_redis_killed: "Writes still work.",
     faults.all_rabbitmq_killed: "Writes still work, and go directly to the store.",
     faults.database_killed: "Cached keys can still be read.",
     faults.database_paused: "Cached keys can still be read.",

@@ -5,8 +5,8 @@ the result that its client saw. A refused write is not in this order. A write wi
 its start, or nowhere. An operation comes after all that ended before it began (linearizability), with only these
 exceptions:
 
-1. No-cache reads may miss an accepted write. With faults, conditions and snapshots may too. Unconditional writes and
-   final reads may not.
+1. With faults, no-cache reads, conditions and snapshots may miss an accepted write that is at most `skew_s` away,
+   because a node that waits for the workers compares the times of their writes with its own clock.
 2. An accepted write may change places with an operation that is at most `skew_s` away. If the key stays cached, it may
    not change places with a write.
 3. A cached read may be ahead of later reads and conditions, and of unconditional writes that begin within `skew_s`.
@@ -38,7 +38,7 @@ from typing import Literal
 
 Result = Literal["ok", "condition-failed", "not-applied", "unknown"]
 Condition = Literal["match", "present", "absent", "any"]
-ReadMode = Literal["no-cache", "cached", "unconfirmed", "snapshot", "final"]
+ReadMode = Literal["no-cache", "store", "cached", "unconfirmed", "snapshot", "final"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +66,8 @@ class Write:
 class Read:
     """A read.
 
-    `value` is None if the key did not exist. A "final" read is a no-cache read after the queue has drained.
+    `value` is None if the key did not exist. A "final" read is a no-cache read after the queue has drained. A "store"
+    read bypasses kvcore, so it may miss accepted writes.
     """
 
     key: str
@@ -173,7 +174,7 @@ def _iter_bits(bits: int) -> Iterator[int]:
 
 
 _MAX_STATES = 2000
-_OBSERVERS = ("no-cache", "snapshot", "failed", "final", "cached", "unconfirmed")
+_OBSERVERS = ("no-cache", "store", "snapshot", "failed", "final", "cached", "unconfirmed")
 
 _State = tuple[int, int]
 """The operations that still need a place, and the index of the last write."""
@@ -219,7 +220,7 @@ class _Search:
 
     def _predecessors(self, faults: bool, max_staleness_s: float, skew_s: float, stays_cached: bool) -> list[int]:
         stored = self._ended_before("stored", "conditional")
-        linearizable = self._ended_before("stored", "conditional", "failed", "snapshot", "no-cache", "final")
+        linearizable = self._ended_before("stored", "conditional", "failed", "snapshot", "no-cache", "store", "final")
         accepted = self._ended_before("accepted")
         cached = self._ended_before("cached", "unconfirmed")
         visible = self._ended_before("stored", "conditional", "accepted", end=self._visible_at)
@@ -233,9 +234,9 @@ class _Search:
                     return linearizable(start) | before_unconditional
                 case "accepted":
                     return linearizable(start - skew_s) | stored(start - write_skew_s) | before_unconditional
-                case "conditional" | "failed" | "snapshot":
-                    return linearizable(start) | (0 if faults else accepted(start))
-                case "no-cache":
+                case "conditional" | "failed" | "snapshot" | "no-cache":
+                    return linearizable(start) | accepted(start - skew_s if faults else start)
+                case "store":
                     return linearizable(start)
                 case "final":
                     return linearizable(start) | accepted(start)
@@ -377,7 +378,7 @@ def _measure_staleness(operations: Sequence[Operation], skew_s: float) -> float:
     proofs = [
         operation
         for operation in operations
-        if _get_kind(operation) in ("stored", "conditional", "snapshot", "no-cache", "final")
+        if _get_kind(operation) in ("stored", "conditional", "snapshot", "no-cache", "store", "final")
         and (isinstance(operation, Read) or operation.result == "ok")
     ]
     starts = [proof.start for proof in proofs]

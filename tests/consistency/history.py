@@ -3,9 +3,6 @@
 Several clients write a few keys with a history. Each acknowledged write must be among the versions once, in order,
 unless ten newer ones are. Other clients each fill a prefix, delete it, write some keys again, and undo the deletion. In
 the end, each key must have its last write, as if there had been no deletion.
-
-A fault can make the cache lose an accepted write before the deletion sees it. The undo may then bring back an earlier
-value, but none from before the last stored write. The lost write must not reappear when a worker gets to it.
 """
 
 from __future__ import annotations
@@ -74,8 +71,6 @@ class HistoryWorkload:
         self._numbers, self._write_numbers = itertools.count(), itertools.count()
         self._writes: dict[str, list[_Write]] = defaultdict(list)
         self._expected: list[dict[str, set[bytes | None]]] = []  # the values that keys may have, by deletion
-        self._since_stored: dict[str, set[bytes | None]] = defaultdict(lambda: {None})
-        """The last stored write of each key, and the accepted writes after it."""
         self._violations: list[str] = []
 
     async def write_version(self) -> None:
@@ -114,12 +109,9 @@ class HistoryWorkload:
                 return
             for key in expected.keys() - unsure:
                 expected[key] = {None}
-                self._since_stored[key].add(None)  # the deletes of such a deletion are accepted writes
         await asyncio.gather(*(write_some(key, rng.randint(0, 2)) for key in expected))
         deletion_id = await self._delete(prefix, undo=True)
         assert deletion_id is not None
-        if self._has_faults:
-            expected |= {key: values | self._since_stored[key] for key, values in expected.items()}
         later_writes = {key: rng.choice((0, 0, 1, 2)) for key in expected}
         later = asyncio.gather(*(write_some(key, count) for key, count in later_writes.items()))
         if rng.random() < 0.5:
@@ -163,9 +155,6 @@ class HistoryWorkload:
                     unsure.add(key)
             await asyncio.sleep(0.1)  # limits the load
         expected[key] = expected[key] | {value} if key in unsure else {value}
-        if ack == "stored" or key.startswith(HISTORY_PREFIX):
-            self._since_stored[key].clear()
-        self._since_stored[key].add(value)
         await asyncio.sleep(self._skew_s)  # clocks order the writes that the cache has lost
 
     async def _delete(self, prefix: str, *, undo: bool) -> str | None:

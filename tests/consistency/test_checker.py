@@ -34,21 +34,22 @@ ALWAYS_VALID: dict[str, list[Operation]] = {
     "unknown write explains a 412": [put("b", 1, result="unknown"), put("c", 2, if_match="a", result=FAILED)],
     "unknown write explains a match": [put("b", 1, result="unknown"), put("c", 2, if_match="b")],
     "unknown delete explains a create": [put(None, 1, result="unknown"), put("c", 2, condition="absent")],
-    "no-cache read misses a queued write": [QUEUED, get("b", 2, "cached"), get("a", 3), get("b", 4, "final")],
+    "the store lacks a queued write": [QUEUED, get("b", 2, "cached"), get("a", 3, "store"), get("b", 4, "final")],
     "cached reads disagree during a write": [put("b", 1, 5), get("b", 2, "cached"), get("a", 3, "cached")],
     "prefix deletion during a delete": [put(None, 1, 5), put(None, 2, by_prefix=True), get("a", 3, "cached")],
 }
 VALID_WITH_FAULTS: dict[str, list[Operation]] = {
     "stale after a prefix deletion": [put(None, 2, by_prefix=True), get("a", 3, "cached")],
-    "snapshot misses a queued write": [QUEUED, get("a", 2, "snapshot")],
-    "patch misses a queued write": [QUEUED, put("c", 2, condition="any"), get("b", 3, "final")],
     "briefly stale": [put("b", 1), get("a", 6, "cached")],
     "unconfirmed": [put("b", 1), get("a", 60, "unconfirmed")],
     "cached read misses a queued write": [QUEUED, get("a", 60, "cached")],
-    "condition misses a queued write": [QUEUED, put("c", 2, if_match="a"), get("b", 3, "final")],
 }
 NEVER_VALID: dict[str, list[Operation]] = {
     "stale no-cache read": [put("b", 1), get("a", 2)],
+    "no-cache read misses a queued write": [QUEUED, get("a", 3), get("b", 4, "final")],
+    "snapshot misses a queued write": [QUEUED, get("a", 2, "snapshot")],
+    "patch misses a queued write": [QUEUED, put("c", 2, condition="any"), get("b", 3, "final")],
+    "condition misses a queued write": [QUEUED, put("c", 2, if_match="a"), get("b", 3, "final")],
     "stale snapshot": [put("b", 1, condition="any"), get("a", 2, "snapshot")],
     "snapshot is ahead of the store": [QUEUED, get("b", 2, "snapshot"), get("a", 3)],
     "no-cache reads disagree": [put("b", 1, 5), get("b", 2), get("a", 3)],

@@ -112,6 +112,13 @@ class FakeCluster:
         self.invalidators.append(asyncio.create_task(run_with_probe(cache.invalidator, cache.store_probe)))
         return SingleKeyService(KeyValueService(self.settings, clock=clock, metrics=metrics, **tiers))
 
+    def node_without_queue(self) -> SingleKeyService:
+        """Return a node that cannot wait for the workers, so it misses a queued write that the cache has lost."""
+        with_queue, self.with_queue = self.with_queue, False
+        node = self.node()
+        self.with_queue = with_queue
+        return node
+
     def worker(self, **overrides: Any) -> Worker:
         """Return a worker that is not running."""
         arguments: dict[str, Any] = {"metrics": Metrics(), "tuning": self.tuning} | self._tiers() | overrides

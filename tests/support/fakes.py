@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from kvcore.backends import slots
 from kvcore.backends.cache import (
-    AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
     InstallRequest,
+    Pinning,
     RefreshRequest,
     ReserveRequest,
 )
@@ -94,16 +94,20 @@ async def _hang_until_healed(healed: asyncio.Event) -> NoReturn:
     raise UnavailableError("the connection was lost")
 
 
-class FakeCache(Cache, AcceptedWrites):
-    """Slots in a dict."""
+class FakeCache(Cache, Pinning):
+    """Slots in a dict. A test evicts an entry by removing it from `slots`, which opens a gap if it was pinned."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED, Capability.ACCEPTED_WRITES})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.SHARED, Capability.ACCEPTED_WRITES, Capability.PINNING}
+    )
 
     def __init__(self) -> None:
         self.faults = Faults()
         self.slots: dict[str, tuple[Slot, int]] = {}
         self.saved_checkpoint = ""
         self.cache_floors: list[Version] = []
+        self.pins: dict[str, Entry] = {}
+        self.gap = ""
 
     def slot(self, key: str) -> Slot:
         """Return the slot of a key."""
@@ -112,7 +116,12 @@ class FakeCache(Cache, AcceptedWrites):
 
     def _set_slot(self, key: str, slot: Slot, ttl_ms: int) -> None:
         if slot is not self.slot(key):
+            if self._is_pinned(key):
+                del self.pins[key]
             self.slots[key] = (slot, loop_ms() + ttl_ms)
+
+    def _is_pinned(self, key: str) -> bool:
+        return key in self.pins and self.pins[key] is self.slot(key)
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         return await self.faults.call("read", lambda: [slots.read(self.slot(key)) for key in keys])
@@ -131,9 +140,11 @@ class FakeCache(Cache, AcceptedWrites):
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         def operation(request: InstallRequest) -> bool:
             if not (request.accepted and any(request.entry.version < floor for floor in self.cache_floors)):
-                self._set_slot(
-                    request.key, slots.install(self.slot(request.key), request.entry, request.lease_id), request.ttl_ms
-                )
+                before = self.slot(request.key)
+                after = slots.install(before, request.entry, request.lease_id)
+                self._set_slot(request.key, after, request.ttl_ms)
+                if request.accepted and after is not before:
+                    self.pins[request.key] = request.entry
             return slots.has_at_least(self.slot(request.key), request.entry.version)
 
         return await self.faults.call("install", lambda: list(map(operation, installs)))
@@ -141,6 +152,10 @@ class FakeCache(Cache, AcceptedWrites):
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         def operation(request: RefreshRequest) -> bool:
             before = self.slot(request.key)
+            if self._is_pinned(request.key) and self.pins[request.key].version == request.version:
+                del self.pins[request.key]
+                self.slots[request.key] = (request.entry, loop_ms() + request.ttl_ms)
+                return False
             self._set_slot(
                 request.key, slots.refresh(before, request.version, request.entry, request.lease_id), request.ttl_ms
             )
@@ -151,12 +166,21 @@ class FakeCache(Cache, AcceptedWrites):
     async def raise_cache_floor(self, version: Version) -> None:
         await self.faults.call("raise_cache_floor", lambda: self.cache_floors.append(version))
 
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        def operation() -> CachePage:
-            entries = {key: slots.read(self.slot(key)) for key in self.slots if key.startswith(prefix)}
-            return CachePage({key: entry.version for key, entry in entries.items() if entry is not None}, None)
+    async def pinned(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
+        def operation() -> list[CachePage]:
+            for key in [key for key in self.pins if not self._is_pinned(key)]:
+                del self.pins[key]
+                self.gap += "lost"
+            return [CachePage(dict(list_pins(key_range)), gap=self.gap) for key_range in ranges]
 
-        return await self.faults.call("scan", operation)
+        def list_pins(key_range: KeyRange) -> list[tuple[str, Entry]]:
+            return sorted((pin for pin in self.pins.items() if pin[0] in key_range), reverse=key_range.reverse)
+
+        return await self.faults.call("pinned", operation)
+
+    async def close_gap(self, gap: str) -> None:
+        if self.gap == gap:
+            self.gap = ""
 
     async def checkpoint(self) -> str:
         return await self.faults.call("checkpoint", lambda: self.saved_checkpoint)
@@ -170,7 +194,11 @@ class FakeCache(Cache, AcceptedWrites):
         return await self.faults.call("save_checkpoint", operation)
 
     async def clear(self) -> None:
-        await self.faults.call("clear", self.slots.clear)
+        def operation() -> None:
+            for key in [key for key in self.slots if not self._is_pinned(key)]:
+                del self.slots[key]
+
+        await self.faults.call("clear", operation)
 
     async def stats(self) -> CacheStats:
         return CacheStats(keys_count=len(self.slots), memory_used_bytes=0, hits=0, misses=0, evictions=0)
@@ -293,7 +321,7 @@ class FakeQueue(Queue, QueueAdministration):
             message.mutation for held in self._held for item in held for message in item.messages
         )
         stats = QueueStats(waiting=waiting, unacked=dict(self.unacked), consumers={}, oldest_unacked_ms=oldest_ms)
-        if self.faults.always == "before":
+        if self.faults.always not in (None, "full"):
             raise UnavailableError("the server is down", outcome="not-applied")
         return stats
 

@@ -28,9 +28,14 @@ class RequestKind(NamedTuple):
             return 202
         if self.served == "by the cache" and has_cache:
             return 200
-        if self.served == "by the cache and the store" and down == "cache":
+        if self.served == "by the cache and the store" and down == "cache" and not has_queue:
             return 503
         return 503 if down == "store" else 200
+
+    @property
+    def needs_earlier_writes(self) -> bool:
+        """Whether the request depends on what the store has, so that it waits for the workers without a cache."""
+        return self.path.startswith("/keys") or b'"patch"' in self.body
 
     async def send(self, client: httpx.AsyncClient, run: int = 0) -> tuple[set[int], float]:
         """Return the statuses of the request or of its operations, and the seconds that it took.

@@ -130,9 +130,7 @@ export class Client {
   /**
    * Replace a JSON value with `change(value)`, and return the new value. The expiry and the media type stay.
    *
-   * No concurrent update is lost, and none is applied twice. The exception is a write with `ack: "accepted"` that the
-   * cache loses while it is still queued: that write later replaces the update, so write such keys with
-   * `ack: "stored"`, as this method does.
+   * No concurrent update is lost, and none is applied twice.
    *
    * If the key changes meanwhile, `change` runs again. Conflicts and outages are retried for `retries.deadlineMs`.
    * @throws RequestError with the type "/problems/key-not-found" if the key does not exist and there is no `default`.
@@ -238,7 +236,7 @@ export class Client {
     return await new LockState(this.#transport, name, options).run(work);
   }
 
-  /** Yield the keys that begin with a prefix, in the order of their bytes. Writes that are still queued are missing. */
+  /** Yield the keys that begin with a prefix, in the order of their bytes. */
   async *keys(prefix = "", options: ListOptions = {}): AsyncGenerator<ListedKey, void> {
     checkOptions(options, ...LIST_OPTIONS);
     let cursor: string | undefined;

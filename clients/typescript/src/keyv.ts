@@ -28,7 +28,7 @@ interface Attached {
 // If one node behind a load balancer hangs, there is time for a second attempt, which can reach another node.
 const DEFAULT_LIMITS = { deadlineMs: 5000, tryTimeoutMs: 3000 };
 const MAX_TTL_SECONDS = 100 * 366 * 86_400; // the limit of a node
-// Listings and reads from the store do not see a write that is still in the queue.
+// A loss of the cache could hide a write that is still in the queue from a plain read.
 const STORED = { ack: "stored" } as const;
 const SHARED = "several Keyv objects with different namespaces use this store: create a KeyvStore for each Keyv";
 

@@ -74,7 +74,7 @@ async function runRound<T>(
   // A caller cannot safely repeat an update whose outcome is unknown, so the retries must outlast a restart.
   const retries = { ...transport.retries, tries: Infinity };
 
-  // A cache can be stale, and a read from the store misses a put that is still queued. A transaction sees that put.
+  // Read the state that the condition is checked against, because a cache can be stale.
   const read = buildTransactionCall([{ op: "get", key }]);
   const [current] = (await transport.run(read, "read", options.signal, retries)) as [Value | undefined];
   if (!current && options.default === undefined) {

@@ -60,7 +60,7 @@ class Copier:
 
     def _copy(self, keys: list[str], reads: int = 0) -> Iterator[tuple[str, Outcome]]:
         """Read and copy the keys, and yield each with its outcome. `reads` is how often they were read before."""
-        # Only the cache has writes that are still queued. But after a conflict, the cache may be the stale one.
+        # After a conflict, the cache may be stale.
         results = self.client.batch(map(Get, keys), from_store=reads > 0)
 
         values: dict[str, Value] = {}

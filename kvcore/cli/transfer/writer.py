@@ -188,7 +188,7 @@ class Comparison:
         return [if_hidden] * len(items)
 
     def _compare(self, items: Sequence[ImportItem]) -> list[Result | None]:
-        """Read the keys in a transaction, because it sees queued writes, and the node limits its size."""
+        """Read the keys in a transaction, because it reads the store, and the node limits its size."""
         try:
             with _advise_overwrite():
                 values = self._client.transaction(Get(item.key) for item in items)

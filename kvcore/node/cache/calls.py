@@ -53,6 +53,7 @@ class CacheCalls:
         tier: The cache.
         exists: False with `cache.backend = "none"`.
         accepted_writes: The backend if it has the capability ACCEPTED_WRITES, or else None.
+        pinning: The same for the capability PINNING.
     """
 
     def __init__(self, tier: Tier[Cache], limits: LimitSettings) -> None:
@@ -60,6 +61,8 @@ class CacheCalls:
         self.exists = tier.settings.backend != NO_CACHE
         has_accepted_writes = Capability.ACCEPTED_WRITES in tier.backend.capabilities
         self.accepted_writes = require(tier.backend, Capability.ACCEPTED_WRITES) if has_accepted_writes else None
+        has_pinning = has_accepted_writes and Capability.PINNING in tier.backend.capabilities
+        self.pinning = require(tier.backend, Capability.PINNING) if has_pinning else None
 
         # Two thirds of a request's time are left for the store.
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)

@@ -84,8 +84,7 @@ class CacheReader:
     async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.
 
-        Transactions and deletions by prefix use this to find the accepted writes that the store does not have yet. If
-        the cache is down, they go on without those writes, so the result is then empty.
+        If the cache is down, the result is empty.
 
         Raises:
             BatcherFullError: too many requests wait for the cache.

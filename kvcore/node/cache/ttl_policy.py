@@ -16,9 +16,9 @@ class TtlPolicy:
     """The TTLs of entries in the cache, in milliseconds.
 
     Attributes:
-        accepted_ms: The TTL of an accepted write: a day, or twice the TTL of other entries if that is more. A full
-            cache may evict the entries with the shortest TTL first, and this entry is the only readable copy of its
-            write.
+        accepted_ms: The TTL of an accepted write in a cache that does not pin it: a day, or twice the TTL of other
+            entries if that is more. A full cache may evict the entries with the shortest TTL first, and this entry is
+            the only readable copy of its write.
     """
 
     def __init__(

@@ -6,6 +6,10 @@ watchers with a matching key wake up.
 
 The feed caches nothing. Every entry that a watcher gets was read after the watcher asked. So a watcher never sees
 versions go back, even if its previous request went to another node.
+
+The log has only stored writes. So that watchers do not lag with the workers, the feed stores the accepted writes under
+their prefixes once a second. It also stores those of each changed key before it reads the key. Otherwise a key whose
+renewal is still queued would be reported as deleted when it expires in the store.
 """
 
 import asyncio
@@ -15,11 +19,12 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 from operator import itemgetter
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
@@ -35,12 +40,20 @@ from kvcore.wire.changes import MAX_CHANGES
 _POLL_INTERVAL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. It does not poll without watchers."""
 _ROUND_DELAY_S: Final = 0.01
+_BACKLOG_INTERVAL_S: Final = 1.0
 _MAX_READS_PER_ROUND: Final = 3
 """The pages that one round reads. Without this limit, lagging watchers could take all connections to the store."""
 _READ_TARGET_S: Final = 1.0
 """How long reading the values of a page should take. The other watchers wait meanwhile."""
 _MAX_PAGE_BYTES: Final = 2 << 20
 """A page of changes is smaller than a page of keys, because many watchers may get a page at the same moment."""
+
+
+class _Backlog(Protocol):
+    """What the feed needs of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
+
+    async def store_keys(self, keys: Iterable[str]) -> None: ...
+    async def store_ranges(self, ranges: Sequence[KeyRange]) -> None: ...
 
 
 class ChangeEvent(msgspec.Struct, frozen=True):
@@ -84,7 +97,7 @@ class _Watcher(msgspec.Struct, eq=False):
 
 
 class Feed:
-    """The changes of a store with the capability CHANGES. `poll` must run in the background."""
+    """The changes of a store with the capability CHANGES. `poll` and `follow_backlog` must run in the background."""
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
@@ -188,7 +201,18 @@ class Feed:
                 return entries[:count]
         return entries
 
-    async def poll(self) -> None:
+    async def follow_backlog(self, backlog: _Backlog) -> None:
+        """Store the accepted writes that watchers wait for, until cancelled. The watchers get any error."""
+        while True:
+            await asyncio.sleep(_BACKLOG_INTERVAL_S)  # the cache does not announce accepted writes
+            prefixes = _drop_covered({watcher.prefix for watcher in self._watchers})
+            try:
+                await backlog.store_ranges([KeyRange().with_prefix(prefix) for prefix in prefixes])
+            except KvcoreError as error:
+                for watcher in self._watchers:
+                    watcher.resolve(error)
+
+    async def poll(self, backlog: _Backlog) -> None:
         """Serve watchers, until cancelled."""
         while True:
             with suppress(TimeoutError):
@@ -203,7 +227,7 @@ class Feed:
             watchers = list(self._watchers)
             try:
                 with outcome_not_applied():
-                    await self._poll_once(watchers)
+                    await self._poll_once(watchers, backlog)
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
                     watcher.resolve(error)
@@ -211,7 +235,7 @@ class Feed:
             # Let the watchers send their pages and ask again, so that they can share the next read.
             await asyncio.sleep(_ROUND_DELAY_S)
 
-    async def _poll_once(self, watchers: Sequence[_Watcher]) -> None:
+    async def _poll_once(self, watchers: Sequence[_Watcher], backlog: _Backlog) -> None:
         """Run one round: find the end of the log, and read pages for some of the watchers behind it."""
         if not watchers:
             self._live_position = None
@@ -244,15 +268,16 @@ class Feed:
         groups = list(dict.fromkeys([*longest_waiting, *nearest]))
         if len(groups) > _MAX_READS_PER_ROUND:
             self._wakeup.set()
-        await asyncio.gather(*(self._serve(lagging[group], *group) for group in groups[:_MAX_READS_PER_ROUND]))
+        await asyncio.gather(*(self._serve(lagging[group], *group, backlog) for group in groups[:_MAX_READS_PER_ROUND]))
 
-    async def _serve(self, watchers: Sequence[_Watcher], after: Position, limit: int) -> None:
+    async def _serve(self, watchers: Sequence[_Watcher], after: Position, limit: int, backlog: _Backlog) -> None:
         """Read one page for the watchers at a position."""
         prefixes = {watcher.prefix for watcher in watchers}
         try:
             with outcome_not_applied():
                 matches, last_read = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
             keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
+            await backlog.store_keys(keys)
             entries = dict(zip(keys, await self.entries(keys), strict=False))
             purged = await self._read_purged([key for key, entry in entries.items() if entry is None])
         except KvcoreError as error:
@@ -322,6 +347,15 @@ class Feed:
                 watcher.resolve(page)
 
 
+def _drop_covered(prefixes: Iterable[str]) -> list[str]:
+    """Sort prefixes, and drop those that a shorter prefix covers: with `a/`, the prefix `a/b/` adds nothing."""
+    shortest: list[str] = []
+    for prefix in sorted(prefixes):
+        if not (shortest and prefix.startswith(shortest[-1])):
+            shortest.append(prefix)
+    return shortest
+
+
 # The next two functions search sorted lists. Trying each prefix on each key would let one client with many different
 # prefixes take seconds in every round.
 
@@ -330,11 +364,8 @@ def _filter_by_prefix(
     log: Iterable[LogEntry], prefixes: set[str], limit: int
 ) -> tuple[list[LogEntry], LogEntry | None]:
     """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
-    # Drop the prefixes that a shorter prefix covers: with `a/`, the prefix `a/b/` adds nothing.
-    shortest: list[str] = []  # none begins with another, so a key can only match the last prefix that sorts before it
-    for prefix in sorted(prefixes):
-        if not (shortest and prefix.startswith(shortest[-1])):
-            shortest.append(prefix)
+    # No prefix here begins with another, so a key can only match the last prefix that sorts before it.
+    shortest = _drop_covered(prefixes)
 
     matches: list[LogEntry] = []
     log_entry = None

@@ -186,14 +186,12 @@ def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
 
     down = {kind for kind, fault in faults.items() if fault == "down"}
     is_full = faults.get("store") == "full"
-    if "store" not in down:
-        reads = "Reads still work, but without the cache they are slower." if "cache" in down else "Reads still work."
-    elif "cache" in health.components and "cache" not in down:
-        reads = "Cached keys can still be read. Other reads and listings fail."
-    else:
-        reads = "Reads fail."
+    has_queue = health.can_queue_writes and "queue" in health.components
+    # Without the cache, only the workers can show that no accepted write is missing: see `kvcore.node.writes.backlog`.
+    if has_queue and "cache" in down and "store" not in down and (needs_worker or "queue" in down):
+        return "Plain reads and writes still work. Listings, transactions and reads from the store can fail."
 
-    can_queue = health.can_queue_writes and "queue" in health.components and "queue" not in down
+    can_queue = has_queue and down.isdisjoint({"queue", "cache"})  # only the cache could show a queued write
     queued = "Plain writes over HTTP" if health.default_ack == "accepted" else "Plain writes with ack=accepted"
     if ("store" in down or is_full) and can_queue:
         writes = f"{queued} wait in the queue. Other writes fail, such as conditional writes and all writes of Redis clients."
@@ -204,7 +202,15 @@ def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
     elif can_queue and needs_worker:
         writes = f"{queued} wait in the queue until a worker runs. Other writes still work."
     elif "cache" in down:
-        writes = "Writes still work, except for deletions by prefix."
+        writes = "Writes still work." if has_queue else "Writes still work, except for deletions by prefix."
     else:
         writes = "Writes still work, and go directly to the store."
-    return f"{reads} {writes}"
+    return f"{_describe_reads(health, down)} {writes}"
+
+
+def _describe_reads(health: Health, down: set[str]) -> str:
+    if "store" not in down:
+        return "Reads still work, but without the cache they are slower." if "cache" in down else "Reads still work."
+    if "cache" in health.components and "cache" not in down:
+        return "Cached keys can still be read. Other reads and listings fail."
+    return "Reads fail."

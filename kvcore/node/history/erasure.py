@@ -43,6 +43,7 @@ from kvcore.node.commits.history_rows import (
 from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.tuning import PAGE_DEADLINE_S
+from kvcore.node.writes.backlog import Backlog
 from kvcore.wire.validation.entries import EntryValidator
 
 _STEP_ROWS: Final = 200
@@ -53,9 +54,10 @@ _REQUEST_S: Final = 1.0
 class Eraser:
     """Removes rows of the history."""
 
-    def __init__(self, store: HistoryStore, size: HistorySize, validator: EntryValidator) -> None:
+    def __init__(self, store: HistoryStore, size: HistorySize, backlog: Backlog, validator: EntryValidator) -> None:
         self._store = store
         self._size = size
+        self._backlog = backlog
         self._validator = validator
 
     async def erase(self, text: str, *, is_prefix: bool, after: str | None = None) -> tuple[int, str | None]:
@@ -71,6 +73,8 @@ class Eraser:
         if text or not is_prefix:
             self._validator.check_key(text)
         self._store.tier.require(Capability.LISTING)
+        if after is None:  # while the delete of a key is queued, the store still has its value
+            await self._backlog.store_ranges([KeyRange().with_prefix(text) if is_prefix else KeyRange.only(text)])
 
         loop = asyncio.get_running_loop()
         deadline_at = loop.time() + _REQUEST_S

@@ -14,6 +14,7 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.node.tuning import PAGE_DEADLINE_S
+from kvcore.node.writes.backlog import Backlog
 from kvcore.wire.validation.entries import EntryValidator
 
 
@@ -24,8 +25,9 @@ class Versions:
     `UnavailableError` if it does not respond.
     """
 
-    def __init__(self, store: HistoryStore, validator: EntryValidator, limits: LimitSettings) -> None:
+    def __init__(self, store: HistoryStore, backlog: Backlog, validator: EntryValidator, limits: LimitSettings) -> None:
         self._store = store
+        self._backlog = backlog
         self._validator = validator
         self._max_bytes = max(limits.page_bytes, limits.max_value_bytes)
 
@@ -40,10 +42,10 @@ class Versions:
     async def list(self, key: str) -> Sequence[VersionRecord]:
         """Return the versions of a key, newest first. The current value is always one of them."""
         self._validator.check_key(key)
+        await self._backlog.store_keys([key])
 
-        # A listing gives the size of the current value without reading it. `key + "\x01"` is the next possible key.
-        only_this_key = KeyRange(key, key + "\x01")
-        page = await self._store.scanner.page(only_this_key, 1)
+        # A listing gives the size of the current value without reading it.
+        page = await self._store.scanner.page(KeyRange.only(key), 1)
         stored = await self._store.read([list_name(key)], without_values=[key, *version_rows(key, MAX_VERSIONS)])
         records = _find_records(stored, key)
 

@@ -6,12 +6,13 @@ commit of the store. These groups are independent of the fast path's groups of H
 
 For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 
-1. `TransactionPath.run` validates the request, and lets it wait for the next group.
+1. `TransactionPath.run` validates the request, stores the accepted writes of its key (`kvcore.node.writes.backlog`),
+   and lets it wait for the next group.
 2. `_commit_group` reserves the key in the cache. The reply has the cached version, which is newer than the stored
-   version if an accepted write of the key is still in the queue.
+   version if a write of the key has been accepted meanwhile.
 3. The store locks the key, and reads a *snapshot* of it. The committer calls `Evaluation.run` on that snapshot.
 4. If the stored version is older than the cached version, or older than 4, a write may still be queued. The request is
-   then *deferred*: the store catches up with the accepted writes, and the request starts again at step 2, once.
+   then *deferred*: the store catches up with it (`catch_up`), and the request starts again at step 2, once.
 5. If the key has version 4, the evaluation gives the new value a version that sorts directly after 4. If it has another
    version, the result is `ConditionFailedError`.
 6. The store commits the new entry. If the request has an idempotency key, the same commit saves its result, so that a

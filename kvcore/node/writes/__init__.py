@@ -4,5 +4,6 @@
 * `requests` checks that a write is valid.
 * `checks` asks the plugins whether they allow a write.
 * `apply` sends mutations to the store, for nodes and for workers.
-* `backlog` stores accepted writes early if a transaction or a deletion by prefix must see them.
+* `backlog` stores accepted writes early for a request that reads the store.
+* `drain` waits for the workers, if `backlog` cannot find those writes.
 """

@@ -1,109 +1,212 @@
-"""Accepted writes that the workers have not stored yet.
+"""The accepted writes that the store does not have yet, and the step that lets a request see them.
 
-Transactions and deletions by prefix read the store, but they must also see every write that was acknowledged. The cache
-has the accepted writes, so the node copies them from the cache to the store first. When a worker applies the same write
-later, the store already has its version, and nothing changes.
+**A request sees every write that was acknowledged before it began.** A plain read does so because it asks the cache
+first. Every request that reads the store first lets `Backlog` bring the store up to date for its keys or its range:
 
-If the cache is down or has lost a write, a transaction goes on without that write. Its own writes get successor
-versions (`kvcore.model.successor`), so the queued write still takes effect afterwards.
+* The cache pins each accepted write until the store has it. The node copies the pinned entries to the store. When a
+  worker applies the same write later, the store already has its version, and nothing changes.
+* If the cache is unreachable, has a gap or cannot pin, it cannot say what is queued. The request then waits for the
+  workers (`drain`), and fails if they take too long.
+* Without a cache, a node stores each accepted write before it responds, unless the store is down. So requests wait for
+  the workers only after an outage of the store, and after the start of the process.
+
+The cache must be asked before the store is read. Otherwise a worker could store and unpin a write between the two.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import logging
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing, suppress
 from typing import Final
 
 from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.queue import Queue
 from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
-from kvcore.errors import outcome_not_applied, unwrap
-from kvcore.model import ZERO, Mutation, Version
+from kvcore.errors import KvcoreError, UnavailableError, outcome_not_applied, unwrap
+from kvcore.model import Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.reads import ReadPath
+from kvcore.node.cache.pins import CachePins
+from kvcore.node.clock import HybridClock
+from kvcore.node.tiers.batcher import BatcherFullError
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.drain import QueueDrain
 
-_BRIEF_WAIT_S: Final = 0.5
-"""A node without a queue has a long deadline, but a worker can only bring it a write of another node."""
+logger = logging.getLogger(__name__)
+
+_WAIT_SHARE: Final = 0.75
+"""The wait for the workers, as a share of `limits.write_deadline_s`. It outlasts a worker's call to a hanging cache."""
+_MAX_RANGES: Final = 2000
+"""One caller must not fill the waiting list of the cache, for example with the prefixes of all watchers."""
+_CHECK_INTERVAL_S: Final = 0.5
+_SWEEP_INTERVAL_S: Final = 10.0
+_OUTAGE_MARGIN_S: Final = 3.0
+"""For this long after an outage of the store, other nodes may still accept writes that they do not store."""
 
 
 class Backlog:
-    """Brings the store up to date for some keys.
+    """Brings the store up to date for some keys. On a node with a queue, `run` must run in the background.
+
+    The methods raise `UnavailableError` with the outcome "not-applied" if the store may still lack such a write.
 
     Attributes:
-        may_exist: This node or another one may have queued writes.
-        may_be_cached: The cache can have such writes. Otherwise `peek` finds nothing.
+        may_exist: This node or another one may have queued writes. Otherwise the methods do nothing.
+        has_queue: This node has a queue. Otherwise it cannot wait for the workers, and sees only the pinned writes.
+        started: Set once `run` has tried to find out whether writes from before the start are still queued.
     """
 
     def __init__(
         self,
         settings: Settings,
         *,
+        clock: HybridClock,
         cache: CacheCoordinator,
-        read_path: ReadPath,
+        queue: Tier[Queue] | None,
+        store: Tier[Store],
         direct_writer: DirectWriter,
-        store: Store,
-        has_queue: bool,
     ) -> None:
+        self.has_queue = queue is not None
         # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
-        self.may_exist = has_queue or {Capability.SHARED, Capability.FENCES} <= store.capabilities
-        self.may_be_cached = self.may_exist and cache.shows_accepted_writes
+        self.may_exist = self.has_queue or {Capability.SHARED, Capability.FENCES} <= store.backend.capabilities
+        self.started = asyncio.Event()
 
-        self._deadline_s = settings.limits.write_deadline_s
-        # A client can name a version that never existed, so wait for only a part of the request's time.
-        self._worker_wait_s = self._deadline_s / 4 if has_queue else min(self._deadline_s / 4, _BRIEF_WAIT_S)
-        self._cache_reader = cache.reader
-        self._read_path = read_path
+        self._wait_s = _WAIT_SHARE * settings.limits.write_deadline_s
+        self._deadline_s = max(settings.limits.write_deadline_s, PAGE_DEADLINE_S)
+        self._cache = cache
+        self._pins = cache.pins if self.may_exist else None
+        self._drain = None if queue is None else QueueDrain(queue, clock)
+        self._write_breaker = store.write_breaker
         self._direct_writer = direct_writer
+        self._now_s = asyncio.get_running_loop().time
+        self._outage_until = -math.inf
 
-    async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return the cached versions of keys, if they can be newer than the stored ones."""
-        return await self._cache_reader.peek_versions(keys) if keys and self.may_be_cached else {}
+    async def aclose(self) -> None:
+        """Stop waiting for the workers."""
+        if self._drain is not None:
+            await self._drain.aclose()
 
-    async def store_keys(self, keys: Sequence[str]) -> None:
-        """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
-        cached = await self.peek(keys)
-        if cached:
-            await self.store(cached, asyncio.get_running_loop().time() + self._deadline_s)
+    async def store_keys(self, keys: Iterable[str], *, inline: bool = False) -> None:
+        """Store the accepted writes of these keys. For `inline`, see `Batcher.stream`."""
+        if self._pins is not None or self._drain is not None:
+            await self.store_ranges([KeyRange.only(key) for key in keys], inline=inline)
 
-    async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
-        """Store the cached entries that are newer than the stored ones. Return the versions that the store has then.
+    async def store_ranges(self, ranges: Sequence[KeyRange], *, inline: bool = False) -> None:
+        """Store all accepted writes in these ranges."""
+        while ranges:
+            last_keys = await self._store_pages(ranges[:_MAX_RANGES], inline=inline)
+            rests = (key_range.after(key) for key_range, key in last_keys.items())
+            ranges = [*(rest for rest in rests if not rest.is_empty), *ranges[_MAX_RANGES:]]
 
-        `cached` has the version in the cache for each key. `deadline_at` is a time of the event loop.
+    async def store_page(self, key_range: KeyRange) -> str | None:
+        """Store the first accepted writes in a range. If more may follow, return the key of the last stored write."""
+        return (await self._store_pages([key_range], inline=True)).get(key_range) if self.may_exist else None
 
-        Raises:
-            UnavailableError: the cache or the store does not respond.
+    def record_outage(self) -> None:
+        """Note that the store is down, so a node without a cache may accept writes that nothing shows."""
+        self._outage_until = self._now_s() + _OUTAGE_MARGIN_S
+
+    async def _store_pages(self, ranges: Sequence[KeyRange], *, inline: bool) -> dict[KeyRange, str]:
+        """Store a page of each range. Return the last key of each page after which more may follow."""
+        if self._pins is None:
+            await self._wait_without_pins()
+            return {}
+
+        last_keys: dict[KeyRange, str] = {}
+        async with aclosing(self._pins.batcher.stream(ranges, inline=inline)) as chunks:
+            async for chunk in chunks:
+                writes: list[Mutation] = []
+                for key_range, page in chunk:
+                    if isinstance(page, BatcherFullError):
+                        raise page
+                    if self._drain is not None and (isinstance(page, KvcoreError) or page.gap):
+                        await self.wait_for_workers()
+                        return {}
+
+                    if not isinstance(page, KvcoreError) and page.entries:
+                        writes += [Mutation(key, entry) for key, entry in page.entries.items()]
+                        if page.more:
+                            last_keys[key_range] = writes[-1].key
+
+                if writes:
+                    with outcome_not_applied():  # these writes belong to other requests
+                        deadline_at = self._now_s() + self._deadline_s
+                        for result in await self._direct_writer.store_mutations(writes, deadline_at):
+                            unwrap(result)
+        return last_keys
+
+    async def _wait_without_pins(self) -> None:
+        if self._drain is None:
+            return
+        if self._cache.shows_accepted_writes or self._drain.drained_at <= self._outage_until:
+            await self.wait_for_workers()
+
+    async def wait_for_workers(self) -> None:
+        """Wait until the workers have stored all writes that were acknowledged before this call."""
+        if self._drain is None:
+            return
+
+        reason = "accepted writes may still be queued, and the cache cannot say which"
+        if self._cache.store_probe.is_down:
+            raise UnavailableError(f"the store is down, and {reason}", outcome="not-applied")
+
+        try:
+            async with asyncio.timeout(self._wait_s):
+                await self._drain.wait()
+        except TimeoutError:
+            message = f"{reason}: the workers have not stored them within {self._wait_s:g} s, see `kvctl status`"
+            raise UnavailableError(message, outcome="not-applied") from None
+        except UnavailableError as error:
+            # A node that has no cache and has seen no outage needs no queue, even if it has only just started.
+            if self._cache.shows_accepted_writes or self._outage_until > -math.inf:
+                message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
+                raise UnavailableError(message, outcome="not-applied") from error
+
+    # --- in the background --------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Spare requests the wait for the workers where that is possible, until cancelled."""
+        sweep_at = self._now_s() + _SWEEP_INTERVAL_S
+        while True:
+            try:
+                if self._pins is not None and self._drain is not None:
+                    await self._close_gap(self._pins, self._drain)
+                    if self._now_s() >= sweep_at:
+                        sweep_at = self._now_s() + _SWEEP_INTERVAL_S
+                        await self._sweep(self._pins)
+                elif not self._cache.shows_accepted_writes:
+                    await self._watch_store()
+            except UnavailableError as error:
+                logger.debug("could not catch up with the queue: %s", error)
+
+            self.started.set()
+            await asyncio.sleep(_CHECK_INTERVAL_S)  # neither the cache nor the store announces a loss
+
+    async def _close_gap(self, pins: CachePins, drain: QueueDrain) -> None:
+        """Close the cache's gap, if it has one, as soon as the store has all writes that the cache may lack."""
+        gap = (await pins.read_page()).gap
+        if gap:
+            await drain.wait()
+            await pins.close_gap(gap)
+
+    async def _sweep(self, pins: CachePins) -> None:
+        """End the pins that no worker will end, such as one that a paused node has added after its write was rejected.
+
+        While the workers lag, this fails, and leaves the backlog to them.
         """
-        # These writes belong to other requests. If they fail, the current request has still changed nothing.
-        with outcome_not_applied():
-            stored = await self._read_path.versions(list(cached), deadline_at)
-            unstored_keys = [key for key, version in cached.items() if version > stored[key]]
+        if (await pins.read_page(KeyRange())).entries:
+            await self.wait_for_workers()
+            await self.store_ranges([KeyRange()])
 
-            # Copy the entries in portions, because `peek_first` returns only the first entries if they are large.
-            while unstored_keys:
-                found = await self._cache_reader.peek_first(unstored_keys)
-                entries = [
-                    (key, unwrap(entry)) for key, entry in zip(unstored_keys, found, strict=False) if entry is not None
-                ]
-                unstored_keys = unstored_keys[len(found) :]
-
-                # Compare again, because the cache may have changed since `cached` was read.
-                writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
-                results = await self._direct_writer.store_mutations(writes, deadline_at)
-                for write, result in zip(writes, results, strict=True):
-                    stored[write.key] = unwrap(result).version
-
-        return stored
-
-    async def catch_up(
-        self, cached: Mapping[str, Version], expected: Mapping[str, Version], deadline_at: float
-    ) -> None:
-        """Store the cached entries, and wait a moment for the versions that conditions name.
-
-        A client can name a version in `If-Match` that is still queued and that the cache has lost. Only a worker can
-        store such a version. `expected` has these versions by key. If they do not arrive, the conditions fail.
-
-        Raises:
-            UnavailableError: the cache or the store does not respond, or too many requests wait for a version.
-        """
-        stored = await self.store(cached, deadline_at)
-        lost = {key: version for key, version in expected.items() if version > stored.get(key, ZERO)}
-        await self._read_path.wait_for_versions(lost, self._worker_wait_s)
+    async def _watch_store(self) -> None:
+        """Notice an outage of the store even without requests, because other nodes may accept writes meanwhile."""
+        with suppress(UnavailableError):
+            await self._cache.store_probe.check()
+        if self._cache.store_probe.is_down or self._write_breaker.state is not BreakerState.CLOSED:
+            self.record_outage()
+        elif self._now_s() > self._outage_until:
+            await self._wait_without_pins()

@@ -18,6 +18,7 @@ from kvcore.config import resolve_mapping
 from kvcore.config.settings import Settings
 from kvcore.hookspecs import hookimpl
 from kvcore.http.problems import problem
+from kvcore.node.tuning import Tuning
 from kvcore.registry import GROUP, load_plugins
 
 
@@ -35,6 +36,12 @@ class _QueueByDefault:
 
 
 _OWN_PLUGINS: Final = {"pytest": _QueueByDefault()}
+
+
+class _LaggingApplication(Application):
+    """A node whose worker lags as much as in production. A queue in memory would otherwise hide that lag."""
+
+    _tuning = Tuning(worker_delay_s=0.05)
 
 
 class BackgroundServer:
@@ -60,7 +67,7 @@ class BackgroundServer:
             installed = [point for point in entry_points(group=GROUP) if point.name not in replaced]
             plugins = load_plugins(installed, extra={**_OWN_PLUGINS, **extra}.items())
 
-        app = Application(resolve_mapping(plugins, settings), plugins)
+        app = _LaggingApplication(resolve_mapping(plugins, settings), plugins)
         with self._portal.wrap_async_context_manager(self._mount(app)) as url:
             yield url
 

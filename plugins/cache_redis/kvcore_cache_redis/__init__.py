@@ -16,6 +16,7 @@ CAPABILITIES = frozenset(
         Capability.REPORTS,
         Capability.IDENTITY,
         Capability.ACCEPTED_WRITES,
+        Capability.PINNING,
     }
 )
 

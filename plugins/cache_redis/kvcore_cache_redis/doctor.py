@@ -219,7 +219,9 @@ def _check_configuration(examination: _Examination, info: _Info) -> None:
         remedy = "set `maxmemory`, such as `maxmemory 1gb`, and `maxmemory-policy volatile-ttl`"
         examination.add("warning", "it has no `maxmemory`: the cache can fill the whole machine", "maxmemory 0", remedy)
     elif policy not in (None, "volatile-ttl"):
-        summary = "it may evict accepted writes before the store has them"
+        summary = "it may evict kvcore's bookkeeping before cached entries"
         if policy == "noeviction":
             summary = "it refuses new entries when its memory is full"
+        elif str(policy).startswith("allkeys"):
+            summary = "it may evict accepted writes before the store has them"
         examination.add("warning", summary, f"maxmemory-policy {policy}", "set `maxmemory-policy volatile-ttl`")

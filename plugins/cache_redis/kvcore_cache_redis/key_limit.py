@@ -49,7 +49,7 @@ async def count_keys(master: Master) -> int:
 class KeyLimit:
     """Enforces `max_keys` by evicting the entries that expire first, as the Redis policy `volatile-ttl` does.
 
-    Accepted writes that are not stored yet have the longest TTLs, so they are evicted last.
+    Pinned entries are neither counted nor evicted, so a backlog does not push the other entries out.
 
     An eviction scans all slots, whoever has filled them. So one process is enough: the others wait while the shared
     counter of evictions moves.

@@ -106,6 +106,7 @@ class Master:
         client: A client of redis-py for checks and administration. Requests use the faster `execute`.
         namespace: The first part of all keys.
         prefix: The first part of the keys of all slots.
+        index: The key of the index of pinned entries. No scan for slots finds it.
         checked_at: When the last successful check began, by the event loop's clock.
         usable_at: When this node may start to use the cache, by the same clock. Until then, other nodes may still be
             using the previous generation.
@@ -117,7 +118,7 @@ class Master:
     ) -> None:
         self.address = address
         self.client = connector.client(address)
-        self.prefix = ""
+        self.prefix = self.index = ""
         self.checked_at = self.usable_at = 0.0
         self.check_requested = asyncio.Event()
         self.pool = Pool(self._connect, settings.max_connections, connector.timeout_s)
@@ -159,6 +160,7 @@ class Master:
             self._generation = generation
             self._name = _digest(f"{generation} {self._store}")[:16]
             self.prefix = f"{self.namespace}:{self._name}:"
+            self.index = f"{self.namespace}:{self._name}!pinned"
             # Other nodes may use the previous generation until their last check runs out, so wait that long.
             self.usable_at = loop.time() + CHECK_VALID_S
 
@@ -187,6 +189,10 @@ class Master:
     def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Awaitable[Any]:
         """Run a script on the slots of these keys, and return its reply as `execute` does."""
         return self._evaluate(script, [self.prefix + key for key in keys], arguments)
+
+    def run_with_index(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Awaitable[Any]:
+        """Like `run`, but with the index of pinned entries as the script's last key."""
+        return self._evaluate(script, [*[self.prefix + key for key in keys], self.index], arguments)
 
     async def checkpoint(self) -> str:
         """Return the checkpoint of this generation, or an empty string."""

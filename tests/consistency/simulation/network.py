@@ -185,6 +185,11 @@ class QueueLink(Link):
             network.in_flight += 1
             asyncio.get_running_loop().call_later(network.rng.uniform(0, 1), repeat)
 
+    async def probe(self, mutation: Mutation) -> None:
+        await self.call(self.backend.ping)  # stands for the way to the server, because the probe itself waits
+        await self.backend.probe(mutation)
+        await self.call(self.backend.ping)
+
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         if self.crashed or self.outage:

@@ -7,8 +7,8 @@ on for longer than the staleness bound. Then the faults end, and the cache must 
 Even seeds add transactions: on the keys of the other writes, and in one of `tests.consistency.workloads`.
 
 Beside the history, a run checks that an idempotency key serves one request, that a condition waits for a queued
-version, that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail
-with 503.
+version, that no lease outlives its attempt while the cache is reachable, that no pin stays, and that only a fault makes
+a transaction fail with 503.
 
 In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
 
@@ -77,6 +77,8 @@ _QUIET_S = 1.6
 _TIMEOUT_S = 60.0
 _MAX_LEASE_AGE_S = 1.5
 """Longer than an attempt whose calls all time out, and shorter than the TTL of a lease."""
+_MAX_PIN_AGE_S = 15.0
+"""Longer than the time between two sweeps."""
 EPOCH_MS = 1_800_000_000_000
 
 _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
@@ -194,6 +196,7 @@ class SimulatedCluster:
         self.skew_ms = rng.choice((5, 50, 300)) if "skew" in run.faults else 0
         self.settings = resolve_settings()
         self.tuning = Tuning(worker_batch=rng.choice((1, 3, 1000)), ttl_jitter=0)
+        self._cache_numbers = itertools.count()
         self.cache = self._create_cache()
         self.queue = MemoryQueue(MemoryQueueSettings())
         self.store = MemoryStore(now_ms=self.build_clock("store"))
@@ -208,7 +211,11 @@ class SimulatedCluster:
         self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
 
     def _create_cache(self) -> MemoryCache:
-        return MemoryCache(MemoryCacheSettings(max_keys=0 if "full cache" in self.run.faults else 99), clock_s=self.now)
+        cache = MemoryCache(
+            MemoryCacheSettings(max_keys=0 if "full cache" in self.run.faults else 99), clock_s=self.now
+        )
+        cache._gap = f"new {next(self._cache_numbers)}"  # as in Redis, the gaps of two generations differ
+        return cache
 
     def build_clock(self, name: str) -> Callable[[], int]:
         """Return the wall clock of a node, or of the store."""
@@ -219,11 +226,11 @@ class SimulatedCluster:
         now = self.now()
         self.run.events.append((now, link, method, *arguments, "->", result))
         if method in ("apply", "transact"):
-            # A client could have made these reads. They tell the checker exactly when a value was stored.
+            # These reads tell the checker exactly when a value was stored.
             for key, entry in zip(self.keys, run_sync(self.store.get(self.keys)), strict=True):
                 if entry is not None and entry.value != self._stored.get(key):
                     self._stored[key] = entry.value
-                    self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
+                    self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, mode="store"))
         elif method == "refresh":
             self.run.counts["released leases"] += sum(request.version == ZERO for request in arguments[0])
         elif method in ("reserve", "install", "read") and not isinstance(result, UnavailableError):
@@ -249,6 +256,8 @@ class SimulatedCluster:
 
     async def evict(self, key: str) -> None:
         self.run.events.append((self.now(), "eviction", key))
+        if key in self.cache._pinned:  # as under a policy of Redis that evicts any key
+            self.cache._gap = self.rng.randbytes(4).hex()
         await self.cache.refresh([RefreshRequest(key, Version("f" * 24), None, 1)])
 
     def _check_leases(self, now: float) -> None:
@@ -303,7 +312,10 @@ class SimulatedCluster:
             self.run.events.append((self.now(), fault))
             await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
             if fault == "cache loss":
+                for key in list(self.cache._pinned):
+                    await self.evict(key)
                 await self.cache.clear()
+                self.cache._gap = rng.randbytes(4).hex()
         elif fault == "partition":
             kind, outage = rng.choice(("cache", *KINDS)), rng.choice(get_args(Outage))
             links = [process.links[kind] for process in self.processes.values() if rng.random() < 0.5]
@@ -661,6 +673,11 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(0.05)  # a circuit breaker may still be open
         await clients.read(cluster.keys, "final")
     await clients.read(cluster.keys, "cached")
+
+    pins_end_at = cluster.now() + _MAX_PIN_AGE_S
+    while cluster.cache._pinned and cluster.now() < pins_end_at:
+        await asyncio.sleep(0.1)
+    run.violations += [f"{key}: its entry stays pinned" for key in cluster.cache._pinned]
 
     checked = check(
         run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000

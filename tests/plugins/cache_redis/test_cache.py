@@ -202,7 +202,7 @@ async def test_a_full_server_keeps_no_stale_entry(private_server: ServerProcess,
             [ReserveRequest(key, "mine", False, LONG_TTL_MS) for key in ("leased", "new")]
         )
         assert [reservation.granted for reservation in reservations] == [True, True]
-        assert (await cache.scan("", None)).versions == {"kept": VALUE.version}
+        assert await cache.read([*"abcde", "kept"]) == [None] * 5 + [VALUE]
         assert (await cache.stats()).keys_count == 1
 
 

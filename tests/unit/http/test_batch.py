@@ -76,11 +76,12 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
             await run(client, *(operation | {"key": key} for key in make_keys(200)))
             assert calls(node) == WRITES_BY_QUEUE[queue]
         node.tiers["cache"].backend.slots.clear()
+        node.tiers["cache"].backend.pins.clear()
         store(node, make_keys(201))
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted&undo=false")
         assert page.json()["data"]["deleted"] == 200
-        # The scans are of the cache, of the earlier deletions, and of the keys.
-        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=3, fence=1, raise_cache_floor=1)
+        # The scans are of the earlier deletions, and of the keys.
+        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=2, fence=1, raise_cache_floor=1)
 
 
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:

@@ -37,6 +37,8 @@ async def test_no_request_that_works_waits_for_a_tier_that_is_down(
     """Writes that fail do not wait either, because they would keep the turns from the batches that work."""
     monkeypatch.setattr(FakeStore, "limits", Limits(max_key_bytes=65_536, max_value_bytes=64 << 20))
     backends = {f"{tier}.backend": "fake" if tier in tiers else "none" for tier in ("cache", "queue")}
+    if down == "cache" and "queue" in tiers:
+        backends["worker.in_node"] = "true"
     plugin = FakePlugin()
 
     async with serve_node(plugin, tuning=TUNING, **SETTINGS, **backends) as (node, client):
@@ -59,6 +61,8 @@ async def test_no_request_that_works_waits_for_a_tier_that_is_down(
 
             if expected == 503 and kind.path.startswith("/keys"):
                 assert max(times_s) < 10, name  # listings and deletions have turns of their own
+            elif down == "cache" and fault == "hang" and "queue" in tiers and kind.needs_earlier_writes:
+                assert max(times_s) < 1.35, name  # the worker, too, tries the cache, for up to a second
             elif down == "cache":
                 assert max(times_s) < 0.35, name  # a write tries the cache briefly, because other nodes may read it
             elif down == "queue" or expected == 503:

@@ -18,20 +18,22 @@ FAULTS: list[Fault] = ["before", "after", "hang", "bug"]
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(
-    ("down", "accepted", "stored"),
+    ("down", "accepted", "stored", "conditional"),
     [
-        ("", "accepted", "stored"),
-        ("cache", "accepted", "stored"),
-        ("queue", "stored", "stored"),
-        ("store", "accepted", "503"),
-        ("cache queue", "stored", "stored"),
-        ("cache store", "accepted", "503"),
-        ("queue store", "503", "503"),
-        ("cache queue store", "503", "503"),
+        ("", "accepted", "stored", "stored"),
+        ("cache", "accepted", "stored", "stored"),
+        ("queue", "stored", "stored", "stored"),
+        ("store", "accepted", "503", "503"),
+        ("cache queue", "stored", "stored", "503"),
+        ("cache store", "503", "503", "503"),
+        ("queue store", "503", "503", "503"),
+        ("cache queue store", "503", "503", "503"),
     ],
 )
-async def test_a_write_while_tiers_are_down(down: str, accepted: str, stored: str, fault: Fault) -> None:
-    """A write needs one durable tier; without any, it is refused within 2 s."""
+async def test_a_write_while_tiers_are_down(
+    down: str, accepted: str, stored: str, conditional: str, fault: Fault
+) -> None:
+    """A write needs a durable tier, and a tier that shows it. A condition needs the cache or the queue too."""
     cluster = FakeCluster()
     async with cluster.run_worker():
         await cluster.service.put("key", b"0", ack="stored")
@@ -43,7 +45,7 @@ async def test_a_write_while_tiers_are_down(down: str, accepted: str, stored: st
             await write_status(cluster.service.put("key", b"3", condition=PRESENT)),
         ]
         assert asyncio.get_running_loop().time() - started_at <= 6.0  # of virtual time
-        for status, expected in zip(statuses, (accepted, stored, stored), strict=True):
+        for status, expected in zip(statuses, (accepted, stored, conditional), strict=True):
             assert status in (("not-applied", "unknown") if expected == "503" else (expected,))
         cluster.heal()
         await cluster.wait_until_drained()

@@ -84,7 +84,8 @@ async def test_requests_that_find_no_place_behind_a_stall_are_refused() -> None:
     cluster.cache.faults = Stall(0.5)
     tasks: list[asyncio.Future[object]] = []
     for number in range(4):  # two calls of each kind run, and one more item can wait
-        tasks += map(asyncio.ensure_future, (node.get(f"other {number}"), node.put(f"other {number}", b"1")))
+        key = f"other {number}"
+        tasks += map(asyncio.ensure_future, (node.get(key), node.put(key, b"1"), node.get(key, from_store=True)))
         await asyncio.sleep(0.01)
     with pytest.raises(OverloadedError):
         await node.get("key")
@@ -153,6 +154,8 @@ async def test_a_cache_that_is_down_delays_only_the_first_request(
 ) -> None:
     """The next read does not ask the cache. Later requests wait only for the short deadline of their calls."""
     (cluster, node), now_s = await make_cluster(), asyncio.get_running_loop().time
+    async with cluster.run_worker():  # without the cache, a transaction waits for the earlier writes
+        await cluster.wait_until_drained()
     cluster.fail(cache=fault)
 
     async def measure(request: Awaitable[object]) -> float:
@@ -160,7 +163,7 @@ async def test_a_cache_that_is_down_delays_only_the_first_request(
         await request
         return now_s() - started_at
 
-    assert await measure(REQUESTS[name](node)) < first_s + (0.1 if "write" in name else 0)
+    assert await measure(REQUESTS[name](node)) < first_s + (0 if name == "read" else 0.1)  # a second call
     assert await measure(node.get("key")) == 0
     for _ in range(10):
         await asyncio.sleep(0.3)

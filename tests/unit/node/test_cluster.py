@@ -213,7 +213,7 @@ async def test_a_process_that_ends_is_shown_and_then_forgotten() -> None:
         view = await first.view.read()
         assert view.status == "degraded"
         assert view.problems == ["the node 10.0.0.1:2 is gone"]
-        assert view.impact == ""
+        assert view.impact == "Reads and writes still work."
         assert view.metrics.nodes == 1
         await asyncio.sleep(360)
         assert await first.statuses() == {"a": "healthy"}

@@ -52,6 +52,7 @@ async def test_a_condition_that_waits_delays_no_other_request() -> None:
     lost = await cluster.service.put("key", b"1")
     cluster.cache.slots.clear()
     cached = await cluster.service.put("cached", b"1")
+    node = cluster.node_without_queue()
     started_at = loop.time()
     early: dict[int, tuple[WriteResult | KvcoreError, float]] = {}
 
@@ -65,7 +66,7 @@ async def test_a_condition_that_waits_delays_no_other_request() -> None:
         TimedItem(Write("other", b"1", condition=ABSENT)),
         TimedItem(Write("cached", b"2", condition=Condition(cached.version))),
     ]
-    await cluster.service.batch.serve_writes(items, None, "")
+    await node.batch.serve_writes(items, None, "")
 
     results = [item.result for item in items]
     assert isinstance(results[0], ConditionFailedError)

@@ -76,7 +76,7 @@ async def test_a_refusal_is_final_even_if_the_expected_version_arrives_later() -
     cluster = FakeCluster()
     accepted = await cluster.service.put("key", b"queued", ack="accepted")
     cluster.cache.slots.clear()
-    assert await conditional_put(cluster.service, Condition(accepted.version)) == ("failed", None)
+    assert await conditional_put(cluster.node_without_queue(), Condition(accepted.version)) == ("failed", None)
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     assert await conditional_put(cluster.node(), Condition(accepted.version)) == ("failed", None)

@@ -13,7 +13,7 @@ from kvcore.backends.slots import Lease
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
 from kvcore.node.transactions.operations import TransactionOperation
-from tests.support.fake_cluster import FakeCluster, SingleKeyService
+from tests.support.fake_cluster import FakeCluster, SingleKeyService, write_status
 from tests.support.fakes import FakeStore, Fault
 
 REQUESTS: dict[str, Callable[[SingleKeyService], Awaitable[object]]] = {
@@ -118,7 +118,8 @@ async def test_an_accepted_write_that_no_tier_can_show_leaves_no_lease(shows_acc
     else:
         cluster.cache.capabilities = frozenset()  # type: ignore[misc]  # only this cache
     cluster.fail(store="before")
-    assert not (await cluster.node().put("key", b"1", ack="accepted")).stored
+    status = await write_status(cluster.node().put("key", b"1", ack="accepted"))
+    assert status == ("unknown" if shows_accepted_writes else "accepted")
     assert await leased_keys(cluster) == []
 
 

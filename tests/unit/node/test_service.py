@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -147,13 +148,14 @@ async def test_a_read_that_has_waited_for_its_version_keeps_the_deadline(monkeyp
     """The store has the version, and does not return the value."""
     cluster = FakeCluster(settings=make_settings(store=StoreSettings(backend="fake", deadline_s=60)))
     write_result = await cluster.service.put("key", b"value")
+    cluster.cache.slots.clear()
 
     async def versions(keys: Sequence[str]) -> Sequence[Version]:
         cluster.fail(store="hang")
         return [write_result.version] * len(keys)
 
     monkeypatch.setattr(cluster.store, "versions", versions)
-    service = cluster.node()
+    service = cluster.node_without_queue()
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(UnavailableError):
         await service.get("key", min_version=write_result.version, from_store=True)
@@ -332,14 +334,16 @@ async def test_a_condition_on_an_accepted_write_needs_no_worker(idempotency_key:
 
 @pytest.mark.parametrize("condition", ["version", "present", "absent"])
 async def test_a_conditional_write_does_not_undo_a_write_that_it_has_not_seen(condition: str) -> None:
-    """The accepted write is still queued, and the cache has lost it."""
+    """The accepted write is still queued, the cache has lost it, and the node has no queue to wait for."""
     cluster = FakeCluster()
     expected = ABSENT
     if condition != "absent":
         expected = Condition((await cluster.service.put("key", b"old", ack="stored")).version)
     accepted = await (cluster.service.put("key", b"plain") if condition == "absent" else cluster.service.delete("key"))
     cluster.cache.slots.clear()
-    await cluster.service.put("key", b"conditional", condition=PRESENT if condition == "present" else expected)
+    await cluster.node_without_queue().put(
+        "key", b"conditional", condition=PRESENT if condition == "present" else expected
+    )
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     assert cluster.store.entries["key"].version == accepted.version
@@ -401,8 +405,7 @@ async def test_a_write_without_a_response_says_what_to_do(
 
 
 @pytest.mark.parametrize("undo", [False, True])
-@pytest.mark.parametrize("evicted", [False, True])
-@pytest.mark.parametrize("has_queue", [False, True])
+@pytest.mark.parametrize(("has_queue", "evicted"), [(True, False), (False, False), (False, True)])
 async def test_deleting_by_prefix_covers_queued_writes(has_queue: bool, evicted: bool, undo: bool) -> None:
     """The keys are gone at once and stay gone, even if the deleting node has no queue. Later writes are kept."""
     cluster = FakeCluster()
@@ -416,7 +419,7 @@ async def test_deleting_by_prefix_covers_queued_writes(has_queue: bool, evicted:
     await cluster.node().batch.delete_prefix("a/", limit=10, undo=undo)
     await asyncio.sleep(0.01)  # the same
     assert [(await cluster.service.get(key)).entry for key in ("a/stored", "a/queued")] == [None, None]
-    await cluster.service.put("a/created", b"after", condition=ABSENT)
+    await cluster.node().put("a/created", b"after", condition=ABSENT)
     await cluster.service.put("a/written", b"after")
     async with cluster.run_worker():
         await cluster.wait_until_drained()
@@ -426,14 +429,19 @@ async def test_deleting_by_prefix_covers_queued_writes(has_queue: bool, evicted:
 
 @pytest.mark.parametrize("evicted", [False, True])
 async def test_an_undo_restores_queued_writes_and_overwrites_none(evicted: bool) -> None:
-    """If the cache has lost them, the deletion has not seen them, so the undo brings back the stored values."""
+    """If the cache has lost them, the deletion and the undo wait for the workers."""
     cluster = FakeCluster()
     service, batch = cluster.service, cluster.service.batch
 
     async def delete_prefix(*, undo: bool) -> str:
-        if evicted:
-            cluster.cache.slots.clear()
-        return (await batch.delete_prefix("a/", limit=10, undo=undo)).deletion_id or ""
+        async with workers_after_eviction():
+            return (await batch.delete_prefix("a/", limit=10, undo=undo)).deletion_id or ""
+
+    def workers_after_eviction() -> AbstractAsyncContextManager[object]:
+        if not evicted:
+            return nullcontext()
+        cluster.cache.slots.clear()
+        return cluster.run_worker()
 
     await service.put("a/gone for good", b"1")
     await delete_prefix(undo=False)
@@ -446,18 +454,14 @@ async def test_an_undo_restores_queued_writes_and_overwrites_none(evicted: bool)
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     await service.put("a/later", b"later")
-    if evicted:
-        cluster.cache.slots.clear()
     after = None
-    while after := (await batch.undo(deletion_id, after=after)).after:
-        pass
+    async with workers_after_eviction():
+        while after := (await batch.undo(deletion_id, after=after)).after:
+            pass
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value and key < RESERVED_PREFIX}
-    seen = (
-        {"a/replaced": b"stored", "a/deleted": b"stored"} if evicted else {"a/replaced": b"queued", "a/new": b"queued"}
-    )
-    assert values == seen | {"a/later": b"later"}
+    assert values == {"a/replaced": b"queued", "a/new": b"queued", "a/later": b"later"}
 
 
 async def test_a_history_begins_with_the_write_that_a_node_without_it_has_queued() -> None:

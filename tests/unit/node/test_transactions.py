@@ -161,7 +161,7 @@ async def test_a_transaction_sees_accepted_writes(operation: TransactionOperatio
     cluster = FakeCluster(store=(store := ScriptedStore()))
     await cluster.service.put("a", b"7", ack="accepted")
     assert values(await cluster.node().batch.transact([operation])) == [b"7"]
-    assert [transaction.read_only for transaction in store.transactions] == [isinstance(operation, Get)] * 2
+    assert [transaction.read_only for transaction in store.transactions] == [isinstance(operation, Get)]
 
 
 async def test_only_a_blind_write_replaces_a_hidden_accepted_write() -> None:
@@ -171,8 +171,10 @@ async def test_only_a_blind_write_replaces_a_hidden_accepted_write() -> None:
     keys = ("read", "new", "blind", "fenced")
     await cluster.service.batch.write([Write(key, b"7") for key in keys], ack="accepted")
     cluster.cache.slots.clear()
-    await cluster.service.batch.delete_prefix("fenced", limit=10)
-    await cluster.service.batch.transact(
+    await asyncio.sleep(0.01)  # of virtual time, so that the versions of the other node are higher
+    node = cluster.node_without_queue()
+    await node.batch.delete_prefix("fenced", limit=10)
+    await node.batch.transact(
         [Get("read"), Write("read", b"2"), Patch("new", 2), Write("blind", b"2"), Patch("fenced", 2)]
     )
     async with cluster.run_worker():

@@ -71,6 +71,13 @@ async def test_watch(kvcore_async_client, kvcore_client):
 def test_a_node_with_a_queue_queues(kvcore_client, is_stored):
     assert (kvcore_client.put("a", 1).stored, kvcore_client.delete("a").stored) == (is_stored, is_stored)
 
+@pytest.mark.parametrize("kvcore_config", [{"profile": "memory"}])
+def test_a_queued_write_reaches_the_store_later(kvcore_client):
+    kvcore_client.put("a", 1)
+    assert kvcore_client.admin.lag() >= 0.049
+    kvcore_client.put("b", 1)
+    assert [listed.key for listed in kvcore_client.keys()] == ["a", "b"]
+
 def test_the_refusal_of_an_unread_body_arrives_whole(kvcore_url):
     import httpx
     with httpx.Client(trust_env=False) as client:

@@ -12,6 +12,10 @@ for _, command in ipairs({
   {'PTTL', key},
   {'SCAN', '0', 'MATCH', key, 'COUNT', '1'},
   {'HGET', key, ''},
+  {'ZRANGEBYLEX', key, '-', '+'},
+  {'ZREVRANGEBYLEX', key, '+', '-'},
+  {'ZREM', key, ''},
+  {'ZADD', key, 'XX', '0', ''},
   {'HSET', key, '', ''},
   {'DEL', key},
 }) do

@@ -1,0 +1,328 @@
+"""A request sees every write that was acknowledged before it began, or gets 503."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.operations import ABSENT, Get, Patch, Write
+from kvcore.config.settings import CacheSettings
+from kvcore.errors import ConditionFailedError, UnavailableError, unwrap
+from kvcore.model import Entry, Mutation
+from kvcore.node.cache.no_cache import NoCache
+from kvcore.node.prefixes.folders import FolderRequest
+from kvcore.testing.samples import version
+from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
+from tests.support.fake_cluster import FakeCluster, make_settings, write_status
+from tests.support.fakes import FakeCache
+
+
+async def read_from_store(service):
+    return (await service.get("a/1", from_store=True)).entry.value
+
+
+async def list_keys(service):
+    return b"1" * (await service.batch.scan("a/", limit=10)).items[0].size_bytes
+
+
+async def list_folder(service):
+    page = await service.batch.scan_folder(FolderRequest(prefix="a/", delimiters=["/"], limit=10, max_bytes=1000))
+    return b"1" * page.items[0].size_bytes
+
+
+async def read_history(service):
+    return b"1" * (await service.batch.versions.list("a/1"))[0].size_bytes
+
+
+async def read_in_a_transaction(service):
+    return (await service.batch.transact([Get("a/1")]))[0].value
+
+
+async def increment(service):
+    return unwrap((await service.batch.patch([Patch("a/1", increment=0)]))[0]).value
+
+
+async def delete_and_undo(service):
+    deletion = await service.batch.delete_prefix("a/", limit=10)
+    await service.batch.undo(deletion.deletion_id)
+    return await read_from_store(service)
+
+
+each_request = pytest.mark.parametrize(
+    "request_value",
+    [read_from_store, list_keys, list_folder, read_history, read_in_a_transaction, increment, delete_and_undo],
+)
+
+
+class EvictingCache(FakeCache):
+    """It shows accepted writes, but makes no promise to keep them."""
+
+    capabilities = FakeCache.capabilities - {Capability.PINNING}
+
+
+async def accept_a_write(service):
+    """Store the value 1, and let the queue accept the value 111."""
+    await service.put("a/1", b"1", ack="stored")
+    assert await write_status(service.put("a/1", b"111")) == "accepted"
+
+
+def lose_the_write(cluster, loss):
+    if loss == "unreachable":
+        cluster.fail(cache="before")
+    elif loss == "hanging":
+        cluster.fail(cache="hang")
+    else:
+        cluster.cache.slots.clear()
+
+
+@asynccontextmanager
+async def running_backlog(service):
+    task = asyncio.create_task(service.batch.backlog.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+@each_request
+async def test_sees_an_accepted_write_without_workers_or_queue(request_value):
+    """Another node has accepted the write, and the cache was cleared since."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.node())
+    await cluster.cache.clear()
+    cluster.fail(queue="before")
+
+    assert await request_value(cluster.service) == b"111"
+    assert cluster.cache.pins == {}
+
+
+@each_request
+@pytest.mark.parametrize("loss", ["unreachable", "hanging", "evicted", "cannot pin"])
+async def test_waits_for_the_workers_if_the_cache_cannot_say_what_is_queued(request_value, loss):
+    """Without a worker the request fails, and names the workers. With a worker it sees the write."""
+    cluster = FakeCluster()
+    if loss == "cannot pin":
+        cluster.cache = EvictingCache()
+    service = cluster.node()
+    await accept_a_write(service)
+    lose_the_write(cluster, loss)
+
+    with pytest.raises(UnavailableError, match="the workers have not stored") as caught:
+        await request_value(service)
+    assert caught.value.outcome == "not-applied"
+
+    async with cluster.run_worker():
+        assert await request_value(service) == b"111"
+
+
+async def test_plain_reads_and_writes_never_wait_for_the_workers():
+    """A cache that has a gap serves them at once."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    cluster.cache.gap = "new"
+
+    started_at = asyncio.get_running_loop().time()
+    assert await write_status(cluster.service.put("a/2", b"2")) == "accepted"
+    assert (await cluster.service.get("a/2")).cache == "hit"
+    assert asyncio.get_running_loop().time() == started_at
+
+
+async def test_waits_for_a_worker_that_holds_a_write_while_another_is_idle():
+    """Nothing waits in the queue, and the second worker would settle a probe at once."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    cluster.cache.slots.clear()
+
+    async with cluster.queue.consume("writes", 10) as deliveries:
+        await anext(deliveries)
+        async with cluster.run_worker():
+            with pytest.raises(UnavailableError, match="the workers have not stored"):
+                await increment(cluster.service)
+
+
+async def test_a_backlog_that_never_ends_delays_a_request_only_by_its_lag():
+    """The queue is never empty, but the worker gets past the earlier writes."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    cluster.cache.slots.clear()
+
+    async def work_behind_a_writer():
+        async with cluster.queue.consume("writes", 1) as deliveries:
+            async for delivery in deliveries:
+                await asyncio.sleep(0.02)
+                await cluster.service.put("other", b"1")
+                await cluster.service.put("other", b"2")
+                await delivery.settle(await cluster.store.apply([message.mutation for message in delivery.messages]))
+
+    worker = asyncio.create_task(work_behind_a_writer())
+    assert await increment(cluster.service) == b"111"
+    assert cluster.queue.waiting["writes"]
+    worker.cancel()
+
+
+async def test_closes_a_gap_only_when_the_workers_have_caught_up():
+    """Afterwards, requests need neither the workers nor the queue."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    cluster.cache.slots.clear()
+
+    async with running_backlog(cluster.service):
+        await asyncio.sleep(30)
+        assert cluster.cache.gap
+        async with cluster.run_worker():
+            await asyncio.sleep(1)
+
+    cluster.fail(queue="before")
+    assert await increment(cluster.service) == b"111"
+
+
+async def test_a_write_that_the_cache_loses_after_it_was_found_is_not_missed():
+    """The node gets the entry together with its key, so it does not ask the cache twice."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    pinned = cluster.cache.pinned
+
+    async def find_and_lose(ranges):
+        pages = await pinned(ranges)
+        cluster.cache.slots.clear()
+        return pages
+
+    cluster.cache.pinned = find_and_lose
+    assert await increment(cluster.node()) == b"111"
+
+
+async def test_a_read_from_the_store_costs_one_call_to_the_cache():
+    """A cached entry that is not pinned needs no comparison with the store."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/1", b"1", ack="stored")
+    for backend in (cluster.cache, cluster.store):
+        backend.faults.calls.clear()
+
+    await read_from_store(cluster.service)
+    assert cluster.cache.faults.calls + cluster.store.faults.calls == {"pinned": 1, "get": 1}
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("delimiters", [(), ("/",)])
+async def test_a_page_stores_a_bounded_part_of_a_long_backlog(reverse, delimiters):
+    """The pages together have each key or folder once, also if a page has only deletes."""
+    cluster = FakeCluster()
+    cache = MemoryCache(MemoryCacheSettings())
+    await cache.close_gap("new")
+    service = cluster.node(cache=cache).batch
+    keys = [f"{number // 700}/{number:04}" for number in range(4200)]
+    await service.write([Write(key, b"1") for key in keys[::2]], ack="stored")
+    await service.write([Write(key, None if "1" <= key < "4" else b"2") for key in keys])
+
+    listed, rest = [], KeyRange(reverse=reverse)
+    while rest is not None:
+        stored_before = len(cluster.store.history)
+        if delimiters:
+            request = FolderRequest(prefix="", delimiters=delimiters, key_range=rest, limit=1, max_bytes=1000)
+            page = await service.scan_folder(request)
+            listed, rest = [*listed, *page.folders], page.rest
+        else:
+            page = await service.scan("", key_range=rest, limit=1000)
+            listed, rest = [*listed, *(item.key for item in page.items)], page.after and rest.after(page.after)
+        assert len(cluster.store.history) - stored_before <= (2000 if delimiters else 1000)
+
+    expected = ["0/", "4/", "5/"] if delimiters else [key for key in keys if not "1" <= key < "4"]
+    assert listed == sorted(expected, reverse=reverse)
+
+
+async def test_an_import_with_versions_finds_a_newer_accepted_write():
+    """It reports the key as newer, as it does without a queue."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/1", b"new")
+    assert (await cluster.service.restore("a/1", Entry(version(1), b"old"))).status == "newer"
+
+
+async def test_a_pin_that_no_worker_will_end_goes_once_the_workers_have_caught_up():
+    """While the workers are stopped, the backlog is left to them."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/1", b"1")
+    async with running_backlog(cluster.service):
+        await asyncio.sleep(60)
+        assert list(cluster.cache.pins) == ["a/1"]
+
+        cluster.queue.waiting["writes"].clear()  # as if an operator had purged the queue
+        await asyncio.sleep(15)
+    assert cluster.cache.pins == {}
+    assert cluster.store.entries["a/1"].value == b"1"
+
+
+async def test_a_dead_letter_is_not_pinned():
+    """Neither a worker nor a listing that meets the write leaves it in the cache."""
+    cluster = FakeCluster()
+    cluster.store.rejected_values.add(b"bad")
+    await cluster.service.batch.write([Write("a/1", b"bad"), Write("b/1", b"bad")])
+    assert (await cluster.service.batch.scan("a/", limit=10)).items == []
+
+    async with cluster.run_worker():
+        await cluster.wait_until_drained()
+    assert (cluster.cache.pins, len(cluster.queue.rejected)) == ({}, 2)
+
+
+async def test_a_write_that_neither_cache_nor_store_shows_is_not_acknowledged():
+    """The queue has it, so its outcome is unknown."""
+    cluster = FakeCluster()
+    cluster.fail(cache="before", store="before")
+    assert await write_status(cluster.service.put("a/1", b"1")) == "unknown"
+
+
+async def test_overlapping_writes_of_a_new_key_are_accepted_while_the_store_is_down():
+    """The second write takes the lease of the first."""
+    cluster = FakeCluster()
+    nodes = [cluster.node() for _ in range(3)]
+    cluster.fail(store="before")
+    assert await asyncio.gather(*(write_status(node.put("a/1", b"1")) for node in nodes)) == ["accepted"] * 3
+
+
+class TestWithoutACache:
+    """Such a node stores each accepted write before it responds, unless the store is down."""
+
+    @pytest.fixture
+    async def cluster(self):
+        return FakeCluster(settings=make_settings(cache=CacheSettings(backend="none")))
+
+    async def test_needs_no_worker_while_the_store_works(self, cluster):
+        """The queue was empty at the start."""
+        service = cluster.node(cache=NoCache())
+        async with running_backlog(service):
+            await service.batch.backlog.started.wait()
+            await accept_a_write(service)
+            assert await increment(service) == b"111"
+
+    async def test_needs_no_queue_at_its_start(self, cluster):
+        """The loss of the queue alone fails no request."""
+        cluster.fail(queue="before")
+        service = cluster.node(cache=NoCache())
+        assert await write_status(service.put("a/1", b"1", condition=ABSENT)) == "stored"
+
+    async def test_waits_for_the_writes_of_an_earlier_process(self, cluster):
+        """That process has accepted them while the store was down."""
+        await cluster.queue.publish("writes", [Mutation("a/1", Entry(version(1), b"111"))])
+        service = cluster.node(cache=NoCache())
+        with pytest.raises(UnavailableError, match="the workers have not stored"):
+            await increment(service)
+
+    async def test_every_node_waits_for_the_workers_after_an_outage(self, cluster):
+        """Even a node that had no request during the outage."""
+        writer, idle = cluster.node(cache=NoCache()), cluster.node(cache=NoCache())
+        async with running_backlog(writer), running_backlog(idle):
+            await asyncio.sleep(1)
+            cluster.fail(store="before")
+            assert await write_status(writer.put("a/1", b"111")) == "accepted"
+            await asyncio.sleep(1)
+            cluster.heal()
+            await asyncio.sleep(10)
+
+            for service in (writer, idle):
+                with pytest.raises(UnavailableError, match="the workers have not stored"):
+                    await service.put("a/1", b"2", condition=ABSENT)
+            async with cluster.run_worker():
+                with pytest.raises(ConditionFailedError):
+                    await idle.put("a/1", b"2", condition=ABSENT)
