@@ -48,8 +48,9 @@ _PLUGIN_TASKS: Final = {
     "Decode data": "check_json detect_media_type json_decoder msgpack_decoder",
     "Check tokens": "Grant Scope AuthenticatorFactory Authenticator",
     "Add commands": """connected Connection ConfigFile load_settings load_plugin_settings AsJson show format_table
-        print_message progress_bar""",
+        print_message progress_bar print_restored_tokens""",
     "Wrap the store": "StoreWrapper UnreadableEntry unreadable_result strip_labels RESULT_TTL_S",
+    "Make a store remember a plugin": "Dependency DependencyState DEPENDENCY_ROWS",
     "Export traces": "TracerFactory Tracer Span SpanKind",
     "Write any backend": """BackendFactory Capability require Limits Mutation MAX_READ_BYTES FailureOutcome
         Status ServerState PoolStats Diagnosis Finding Reports SavedReport""",

@@ -23,7 +23,7 @@ from kvcore.backends.operations import ReadResult
 from kvcore.backends.queue import QueueAdministration
 from kvcore.client import Client
 from kvcore.config import resolve
-from kvcore.model import Entry, Mutation
+from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.clock import HybridClock
 from kvcore.node.logs import hash_key
 from kvcore.node.runtime import open_node
@@ -257,7 +257,8 @@ async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database
     get = PgwireStore.get
 
     async def recording_get(store: PgwireStore, keys: Sequence[str]) -> Sequence[Entry | None]:
-        requested_keys.extend(each for each in keys if each != PROBE.key)  # a slow health check reads too
+        # A slow health check reads too, and so does the check of what the store depends on.
+        requested_keys.extend(each for each in keys if each != PROBE.key and each < RESERVED_PREFIX)
         return await get(store, keys)
 
     monkeypatch.setattr(PgwireStore, "get", recording_get)
