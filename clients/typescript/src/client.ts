@@ -51,6 +51,7 @@ import type {
   Expiring,
   FromStore,
   Idempotent,
+  IncrementOptions,
   KeyHistory,
   KeyPage,
   ListedKey,
@@ -142,9 +143,13 @@ export class Client {
     return update(this.#transport, key, change, options);
   }
 
-  /** Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0. */
-  async increment(key: string, by: number | bigint = 1, options: PatchOptions & Abortable = {}): Promise<Value> {
-    return this.#patch({ op: "increment", key, by, ttlSeconds: options.ttlSeconds }, options);
+  /**
+   * Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0.
+   * @throws ConditionFailedError if the result would be below `minimum` or above `maximum`. Nothing was changed.
+   */
+  async increment(key: string, by: number | bigint = 1, options: IncrementOptions & Abortable = {}): Promise<Value> {
+    const { minimum, maximum, ttlSeconds } = options;
+    return this.#patch({ op: "increment", key, by, minimum, maximum, ttlSeconds }, options);
   }
 
   /**

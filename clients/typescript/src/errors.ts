@@ -40,7 +40,7 @@ export class RequestError extends KvcoreError {
   override readonly name = "RequestError";
 }
 
-/** The key has another version. Nothing was changed. */
+/** The key has another version, or an increment would pass one of its bounds. Nothing was changed. */
 export class ConditionFailedError extends KvcoreError {
   override readonly name = "ConditionFailedError";
   /** The current version, if the key exists. */

@@ -12,7 +12,7 @@ export const OPTIONS = {
   check: ["ifMatch", "ifAbsent"],
   put: ["mediaType", "ttlSeconds", "expiresAt", "ifMatch", "ifAbsent", "idempotencyKey"],
   delete: ["ifMatch", "idempotencyKey"],
-  increment: ["ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
+  increment: ["minimum", "maximum", "ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
   merge: ["ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
   expire: ["ifMatch", "idempotencyKey"],
 } as const;
@@ -107,10 +107,12 @@ export function encodeValue(value: unknown, mediaType: string | undefined): stri
 export function buildPatch(patch: Patch): object {
   const ttl = patch.ttlSeconds;
   if (patch.op === "increment") {
-    const { by = 1 } = patch;
-    if (typeof by !== "bigint" && !Number.isSafeInteger(by))
-      throw new TypeError("by must be a safe integer or a bigint");
-    return { increment: by, ttl };
+    const { by = 1, minimum, maximum } = patch;
+    for (const [name, number] of Object.entries({ by, minimum, maximum })) {
+      if (number !== undefined && typeof number !== "bigint" && !Number.isSafeInteger(number))
+        throw new TypeError(`${name} must be a safe integer or a bigint`);
+    }
+    return { increment: by, minimum, maximum, ttl };
   }
   if (patch.op === "expire") {
     if (ttl === undefined) throw new TypeError("ttlSeconds must be a number, or null to remove the expiry");

@@ -76,6 +76,12 @@ export interface DeleteOptions extends Pick<Conditions, "ifMatch">, Idempotent {
 /** `ttlSeconds` applies only if the patch creates the key. */
 export interface PatchOptions extends Expiring, Conditions, Idempotent {}
 
+/** The bounds are conditions on the result, which may equal them. */
+export interface IncrementOptions extends PatchOptions {
+  minimum?: number | bigint | undefined;
+  maximum?: number | bigint | undefined;
+}
+
 /** `ttlSeconds` applies only if the update creates the key. */
 export interface UpdateOptions<T> extends Expiring, Abortable {
   /** If the key does not exist, the function gets a copy of this value. */
@@ -153,7 +159,7 @@ export type Operation =
   | { op: "get"; key: string }
   | ({ op: "put"; key: string; value: unknown } & PutOptions)
   | ({ op: "delete"; key: string } & DeleteOptions)
-  | ({ op: "increment"; key: string; by?: number | bigint | undefined } & PatchOptions)
+  | ({ op: "increment"; key: string; by?: number | bigint | undefined } & IncrementOptions)
   | ({ op: "merge"; key: string; patch: unknown } & PatchOptions)
   | ({ op: "expire"; key: string; ttlSeconds: number | null } & DeleteOptions);
 

@@ -76,6 +76,19 @@ test("a counter beyond 2^53 is exact, and is never rounded silently", async () =
   await expect(client.increment(key, 2n ** 62n)).rejects.toMatchObject({ type: "/problems/counter-overflow" });
 });
 
+test("an increment stays within its bounds", async () => {
+  const key = newKey();
+  await expect(client.increment(key, -1, { minimum: 0 })).rejects.toThrow(ConditionFailedError);
+  await expect(client.increment(key, 1, { maximum: 0 })).rejects.toThrow("the count is 0");
+  const limit = 2n ** 62n + 1n;
+  expect((await client.increment(key, limit, { minimum: limit, maximum: limit })).bigint()).toBe(limit);
+
+  const order = client.transaction([{ op: "increment", key, maximum: limit }]);
+  await expect(order).rejects.toMatchObject({ operations: [{ index: 0, key }] });
+  const [refused] = await client.batch([{ op: "increment", key, by: -1, minimum: limit }]);
+  expect(refused).toBeInstanceOf(ConditionFailedError);
+});
+
 test("an idempotency key belongs to its first request", async () => {
   const key = newKey();
   const options = { idempotencyKey: crypto.randomUUID() };
@@ -117,6 +130,9 @@ test("an invalid argument throws TypeError, and nothing is sent", async () => {
     () => loose.put("k", 1, { ifMatch: "a\r\nb" }),
     () => loose.put("k", "text", { mediaType: "text/plain" }),
     () => loose.increment("k", 2 ** 53),
+    () => loose.increment("k", 1, { minimum: null }),
+    () => loose.increment("k", 1, { maximum: 2 ** 53 }),
+    () => loose.merge("k", {}, { minimum: 0 }),
     () => loose.expire("k"),
     () => loose.expire("k", NaN),
     () => loose.batch([{ op: "put", key: "k", value: 1, if_match: "*" }]),
