@@ -35,7 +35,7 @@ def settle_format(records: Iterator[Record]) -> Iterator[Record]:
     """
     first = _read_first(records)
     entries = [read_members(record.text) for record in first]
-    records = chain(first, records)
+    records = chain(iter(first), records)  # an iterator lets go of its list at the end
 
     # etcd leaves out an empty value, so a single entry looks the same with and without --keys-only.
     from_etcd = [members for members in entries if is_from_etcd(members)]

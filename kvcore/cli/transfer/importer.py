@@ -149,9 +149,6 @@ def write_batches(
         summary.seconds = time.monotonic() - started_at
         on_batch(failures)
 
-    def is_any_in_flight(keys: set[str]) -> bool:
-        return any(not keys.isdisjoint(other_keys) for _, other_keys, _ in in_flight)
-
     pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
     try:
         for batch in batches:
@@ -159,9 +156,13 @@ def write_batches(
             keys = {item.key for item in items}
 
             # If a key comes twice, wait for its earlier batch, because the last value must win.
-            while len(in_flight) == _MAX_CONCURRENT_BATCHES or is_any_in_flight(keys):
+            while len(in_flight) == _MAX_CONCURRENT_BATCHES or any(keys & other_keys for _, other_keys, _ in in_flight):
                 finish_oldest()
             in_flight.append((batch, keys, pool.submit(write, items)))
+
+            # A value that is larger than a batch exists in several copies, so finish it before reading the next one.
+            while in_flight and any(len(item.value) > _MAX_BATCH_CHARS for item in items):
+                finish_oldest()
 
         while in_flight:
             finish_oldest()
@@ -238,7 +239,7 @@ class Importer:
 
     def _run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         batches = self._batches()
-        first_batches = [] if self._resume_offset else _read_until_valid(batches)
+        first_batches = iter([] if self._resume_offset else _read_until_valid(batches))  # lets go of them at the end
         self._save_progress()
 
         def finish_batch(failures: list[tuple[Record, KvcoreError]]) -> None:

@@ -7,8 +7,7 @@ writes during the import is safe too. Only the keys that exist are then read and
 import json
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Literal, cast
 
@@ -26,6 +25,7 @@ from kvcore.errors import (
     UnavailableError,
     UnreadableValueError,
     UnsupportedError,
+    without_frames,
 )
 from kvcore.model import to_unix_ms
 from kvcore.system.page_size import count_fitting
@@ -86,7 +86,7 @@ class ItemWriter:
             raise
         except RequestError as error:
             if len(items) == 1:
-                return [error]
+                return [without_frames(error)]
 
         middle = len(items) // 2
         return self._write(items[:middle]) + self._write(items[middle:])
@@ -127,14 +127,11 @@ class ItemWriter:
         outcomes: dict[str, Written | KvcoreError] = {}
         while puts := [put for put in puts if put.key not in outcomes]:
             try:
-                with _advise_overwrite():
-                    results: Sequence[object] = self._client.transaction(puts)
+                results: Sequence[object] = self._client.transaction(puts)
             except ConditionFailedError as error:
                 for failure in error.operations:
                     outcomes[failure.key] = ConditionFailedError("the key exists", version=failure.version)
                 continue
-            except UnsupportedError:
-                raise
             except (RequestError, ForbiddenError, UnreadableValueError):
                 results = self._send_batch([replace(put, idempotency_key=generate_idempotency_key()) for put in puts])
 
@@ -190,10 +187,7 @@ class Comparison:
     def _compare(self, items: Sequence[ImportItem]) -> list[Result | None]:
         """Read the keys in a transaction, because it reads the store, and the node limits its size."""
         try:
-            with _advise_overwrite():
-                values = self._client.transaction(Get(item.key) for item in items)
-        except UnsupportedError:
-            raise
+            values = self._client.transaction(Get(item.key) for item in items)
         except (RequestError, UnreadableValueError):  # the values are too large together, or one is damaged
             if len(items) == 1:
                 return ["exists"]
@@ -228,14 +222,6 @@ class _VersionSet:
     def has(self, key: str, version: str | None) -> bool:
         digest = hash((key, version))
         return digest in self._buckets[digest % _BUCKETS]
-
-
-@contextmanager
-def _advise_overwrite() -> Iterator[None]:
-    try:
-        yield
-    except UnsupportedError as error:
-        raise error.with_message(f"{error}, so the import cannot spare existing keys. Add --overwrite") from None
 
 
 def _until_key_repeats(items: Sequence[ImportItem]) -> Sequence[ImportItem]:
