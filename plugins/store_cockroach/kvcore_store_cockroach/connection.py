@@ -399,7 +399,9 @@ async def connect(
     """
     address = ServerAddress(address) if isinstance(address, str) else address
     target = Target.from_settings(settings)
-    parameters = target.parameters_for(*address) | ({"dbname": database} if database else {})
+    parameters = target.parameters_for(*address)
+    if database:
+        parameters["dbname"] = database
 
     try:
         async with time_limit(settings):

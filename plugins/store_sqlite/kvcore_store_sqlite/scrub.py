@@ -83,7 +83,7 @@ def _find_free_pages(file: int, numbers: Set[int], written: Set[int], page_count
     A *trunk* page begins with a list of other free pages. Freeing a page writes only its trunk.
     """
     trunk, remaining = struct.unpack_from(">II", _read(file, 1), _FREELIST_OFFSET)
-    free = {}
+    free: dict[int, _Range] = {}
     while 1 < trunk <= page_count and remaining > 0:
         page = _read(file, trunk)
         next_trunk, count = struct.unpack_from(">II", page)
