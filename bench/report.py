@@ -29,8 +29,10 @@ def load(folder: Path) -> dict[str, Result]:
 
 def describe(result: Result) -> str:
     """Return the table of a part, followed by its notes."""
-    rows = build_rows(result) if result.part == "interfaces" else _list_figures(result)
-    tables = [format_table(rows), *([check_requirements(result)] if result.part == "rates" else [])]
+    if result.part == "rates":
+        table = check_requirements(result)
+    else:
+        table = format_table(build_rows(result) if result.part == "interfaces" else _list_figures(result))
 
     notes = [f"Version {result.version}. {result.environment}", *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
@@ -40,7 +42,7 @@ def describe(result: Result) -> str:
         for note in sample.notes:
             affected[note].add(f"{sample.system}, {sample.case}")
     notes += [f"In at least one run, {note}: {'; '.join(sorted(cases))}" for note, cases in affected.items()]
-    return "\n".join([*tables, *(f"* {note}." for note in notes), ""])
+    return "\n".join([table, *(f"* {note}." for note in notes), ""])
 
 
 def _list_figures(result: Result) -> list[list[str]]:
@@ -64,13 +66,13 @@ def _format_cell(result: Result, medians: Sample, figure: str) -> str:
 
 def check_requirements(result: Result) -> str:
     """Return a table that says whether each required rate was met: the median p99 is in time, and nothing failed."""
-    names = ("p50_ms", "p99_ms", "cores", "steal_percent")
-    rows = [["load", "system", "required p99 ms", *(FIGURES[name] for name in names), "result"]]
+    names = ("p50_ms", "p99_ms", "p99.9_ms", "cores", "steal_percent")
+    rows = [["load", "system", "required p99 ms", *(FIGURES[name] for name in names), "errors", "result"]]
     for sample in result.medians():
         limit_ms, p99_ms = REQUIREMENTS[sample.case], sample.figures["p99_ms"]
         verdict = "not met (errors)" if sample.errors else "met" if p99_ms <= limit_ms else "not met"
         cells = [_format_cell(result, sample, name) for name in names]
-        rows.append([sample.case, sample.system, f"≤ {limit_ms}", *cells, verdict])
+        rows.append([sample.case, sample.system, f"≤ {limit_ms}", *cells, format_number(sample.errors), verdict])
     return format_table(rows)
 
 

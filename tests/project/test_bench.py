@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -48,28 +49,31 @@ def test_the_median_of_each_system_decides_whether_a_rate_is_met() -> None:
 
     rows = [[cell.strip() for cell in line.split("|")[2:-1]] for line in table.splitlines()[2:]]
     assert rows == [
-        ["ours", "≤ 30", "8 (8–8)", "29 (12–90)", "1.5 (1.5–1.5)", "1 (0–2)", "met"],
-        ["theirs", "≤ 30", "8 (8–8)", "31 (20–40)", "1.5 (1.5–1.5)", "1 (0–2)", "not met"],
+        ["ours", "≤ 30", "8 (8–8)", "29 (12–90)", "–", "1.5 (1.5–1.5)", "1 (0–2)", "0", "met"],
+        ["theirs", "≤ 30", "8 (8–8)", "31 (20–40)", "–", "1.5 (1.5–1.5)", "1 (0–2)", "0", "not met"],
     ]
 
 
 @pytest.mark.slow
-def test_publishing_one_part_keeps_the_versions_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A table that mixes parts names the version in each row."""
-    folder = shutil.copytree(ROOT / "docs/reference/benchmark", tmp_path / "results")
-    page = Path(shutil.copy(ROOT / "docs/understand/performance.md", tmp_path))
+def test_publishing_one_part_keeps_the_figures_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pages have the saved results, so only the note of the new part changes."""
+    shutil.copytree(ROOT / "docs", tmp_path / "docs")
     monkeypatch.setattr(publish, "ROOT", tmp_path)
-    monkeypatch.setattr(publish, "_FOLDER", folder)
-    before = page.read_text("utf-8").splitlines()
+    pages = list(tmp_path.rglob("*.md"))
+    before = {line for page in pages for line in page.read_text("utf-8").splitlines()}
 
-    bulk = report.load(folder)["bulk"]
+    bulk = report.load(tmp_path / "docs/reference/benchmark")["bulk"]
     bulk.version = "9.9.9"
     publish.publish([bulk])
 
-    row, caption = [line for line in page.read_text("utf-8").splitlines() if line not in before]
-    assert "watchers" in row
-    assert "| 9.9.9 " in row
-    assert caption.startswith("Version 9.9.9.")
+    (note,) = [line for page in pages for line in page.read_text("utf-8").splitlines() if line not in before]
+    assert note.startswith("* Version 9.9.9.")
+
+
+def test_each_part_has_one_table_in_the_documentation() -> None:
+    """So one run of the benchmark refreshes all of them."""
+    page = (ROOT / "docs/reference/benchmark.md").read_text("utf-8")
+    assert sorted(re.findall(r"<!-- begin benchmark (\S+) -->", page)) == sorted(PARTS)
 
 
 @pytest.mark.slow
