@@ -123,6 +123,8 @@ def version_at(ms: int) -> Version:
     return Version(f"{max(ms, 0):012x}{0:012x}")  # the counter and the node tag are 0
 
 
+# `KeyValueService.__init__`, `EntryValidator.limits` and `StoreWrapper.limits` build this field by field, so a new
+# field must be added there too.
 class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The largest key, in bytes of UTF-8, and the largest value in bytes."""
 

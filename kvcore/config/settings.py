@@ -1,4 +1,9 @@
-"""All settings of the core, with types, descriptions and defaults. `kvcore.config` reads their values."""
+"""All settings of the core, with types, descriptions and defaults. `kvcore.config` reads their values.
+
+To add a setting, give its struct a field with a default and a `Meta(description=...)`. The field then works in the
+file, as a variable and with `--set`. If all nodes need the same value, mark it with `MUST_AGREE` or `SHOULD_AGREE`. A
+default that follows other settings belongs in `_derived`, and a check of several settings in `_validation`.
+"""
 
 import re
 from datetime import datetime

@@ -9,6 +9,10 @@ A command passes through these modules:
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
 
 While the store is unavailable, `outage` decides whether a command waits. `memory` estimates sizes for the budget.
+
+A script takes the same path, as one operation on its `KEYS`. Inside the transaction, `sandbox` takes the interpreter of
+the script's grant, and `dialect` translates the source. Each `redis.call` yields to Python, where `scripts` builds and
+applies that command's operation. The writes are held back until the script ends, so a stopped script changes nothing.
 """
 
 from __future__ import annotations

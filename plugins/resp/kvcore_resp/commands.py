@@ -1,4 +1,11 @@
-"""The table of the commands. Unless scripts are off, a node adds the rows of `scripts`."""
+"""The table of the commands. Unless scripts are off, a node adds the rows of `scripts`.
+
+To add a command, write its function in a module such as `strings`, and give it a row in `COMMANDS` and a place in the
+table of docs/use/redis-clients.md. Then add it to two files in tests/plugins/resp:
+
+* to `READS`, `WRITES` or `REVEALING_WRITES` in test_commands.py, which test the grant that a command on keys needs;
+* to the generator in test_comparison.py, which compares the replies with a real Redis.
+"""
 
 from __future__ import annotations
 
