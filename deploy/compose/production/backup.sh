@@ -8,7 +8,7 @@ in_postgres() {
     docker compose exec -T --env PGUSER=kvcore --env PGOPTIONS=--client-min-messages=warning postgresql "$@"
 }
 
-# Run psql as the superuser, whose name is postgres, or kvcore in a volume that 0.1.0 has created.
+# Run psql as the superuser. Ask for its name, because an existing volume can have kvcore instead of postgres.
 as_superuser() {
     superuser=$(in_postgres psql -At postgres -c "SELECT datdba::regrole FROM pg_database WHERE datname = 'postgres'" </dev/null) &&
         in_postgres psql --quiet --set ON_ERROR_STOP=1 --username="$superuser" postgres "$@" </dev/null
