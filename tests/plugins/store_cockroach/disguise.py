@@ -1,4 +1,4 @@
-"""Lets PostgreSQL pass for CockroachDB. Keep the table in the plugin's README in step with `SUBSTITUTIONS`."""
+"""Lets PostgreSQL pass for CockroachDB. `SUBSTITUTIONS` has all that the tests change in the plugin's SQL."""
 
 from __future__ import annotations
 
