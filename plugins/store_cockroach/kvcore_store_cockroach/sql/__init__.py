@@ -5,6 +5,15 @@ are placeholders such as `{log}`, which `_FRAGMENTS` defines.
 
 Array parameters have their own classes, because for an ordinary list the driver guesses the type from the items. A list
 of small integers, or a list with only NULLs, would then not get the type of its column.
+
+To add a migration, follow docs/extend/releases.md, and these rules:
+
+* Both databases share the folder `migrations`, and each has a subfolder for its own migrations.
+* End each statement with a semicolon and a line break.
+* On CockroachDB, a statement may run twice, so use `{if_not_exists}`.
+* Add a new column to layout.sql. Add a new table there too, and to privileges.sql and `_COLUMNS` in schema.py.
+* Never add a column to an existing entry of `_COLUMNS`, because databases of earlier releases would then look like
+  those of another program.
 """
 
 import re

@@ -1,4 +1,10 @@
-"""Loads SQL statements and migrations from their files."""
+"""Loads SQL statements and migrations from their files.
+
+To add a migration, follow docs/extend/releases.md, and keep `kvctl sqlite repair` working. Its salvage.py and census.py
+recognise rows by their columns, because the schema may be damaged. Their patterns must match rows with and without a
+new column, and no rows of another table. A repair leaves a new table empty unless you add a pattern for it. Then run
+tests/plugins/store_sqlite/test_random_damage.py.
+"""
 
 import re
 from collections.abc import Mapping
