@@ -442,6 +442,8 @@ class Client(_BaseClient[Connections]):
 
         `type`: as in `get_json`. Top-level members that `function` does not change keep their stored JSON, even if the
         type lacks them. A changed member is written anew. A value that is not an object counts as one member.
+        So in a changed member, `19.50` may become `19.5`, and a `Decimal` takes the form of your class: a string for a
+        Pydantic model, and otherwise a number.
         `default`: if the key does not exist, `function` gets a copy of this value.
         `ttl_s`: applies only if this creates the key.
 
@@ -468,8 +470,11 @@ class Client(_BaseClient[Connections]):
 
         Results are stored as JSON, and read back as the return type in the function's annotation. A result that would
         come back changed is returned without being cached, and a warning is logged. The only conversion is that an
-        `int` becomes a `float` where `float` is declared, also on the first call. Exceptions are not cached.
-        Concurrent callers in a process share one run of the function. `Memoized` has the methods that invalidate.
+        `int` becomes a `float` where `float` is declared, also on the first call. A process that cannot resolve the
+        annotation caches only plain JSON. Exceptions are not cached.
+
+        Concurrent callers in a process share one run of the function. A run that overlaps an invalidation is not
+        cached. `Memoized` has the methods that invalidate.
 
         If kvcore fails or is silent for a second, the function just runs, and calls bypass kvcore for 1 to 10 seconds.
         The near cache is not used. A run that takes longer than both `ttl_s` and 10 minutes is not cached.

@@ -64,6 +64,9 @@ class Memoized(Protocol[P, Result_co, Done_co]):
     """A function with `@client.memoize`. For an async function, await `invalidate` and `invalidate_all` too.
 
     Unlike a call of the function, both methods raise `UnavailableError` if kvcore is down.
+
+    If another decorator is below `memoize`, that decorator may change the defaults. So `f(1)` and `f(1, limit=10)` are
+    cached separately, and `invalidate(1)` removes the results for every `limit`.
     """
 
     __name__: str

@@ -131,7 +131,8 @@ export class Client {
   /**
    * Replace a JSON value with `change(value)`, and return the new value. The expiry and the media type stay.
    *
-   * No concurrent update is lost, and none is applied twice.
+   * No concurrent update is lost, and none is applied twice. Whatever `change` leaves unchanged keeps its stored JSON,
+   * so `1.0` does not become `1`.
    *
    * If the key changes meanwhile, `change` runs again. Conflicts and outages are retried for `retries.deadlineMs`.
    * @throws RequestError with the type "/problems/key-not-found" if the key does not exist and there is no `default`.
