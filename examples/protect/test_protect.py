@@ -1,4 +1,4 @@
-"""The plugin of the README, on a node of kvcore's fixtures. It need not be installed."""
+"""The plugin of the guide, on a node of kvcore's fixtures. It need not be installed."""
 
 import importlib
 from pathlib import Path
@@ -37,7 +37,7 @@ def test_no_prefix_can_cover_config(kvcore_client: Client) -> None:
         kvcore_client.delete_prefix("con")
 
 
-def test_the_readme_shows_this_plugin() -> None:
+def test_the_guide_shows_this_plugin() -> None:
     """Only the docstring is left out."""
     _, _, code = (FOLDER / "kvcore_protect.py").read_text(encoding="utf-8").partition("\n\n")
-    assert f"```python\n{code}```" in (FOLDER.parents[1] / "README.md").read_text(encoding="utf-8")
+    assert f"{code}```" in (FOLDER.parents[1] / "docs/extend/plugins.md").read_text(encoding="utf-8")
