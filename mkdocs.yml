@@ -123,6 +123,7 @@ nav:
   - Extend:
       - docs/extend/plugins.md
       - docs/extend/backends.md
+      - docs/extend/deploy-plugins.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
       - docs/extend/glossary.md

@@ -21,7 +21,7 @@ COPY --from=editor /source/kvcore/http/static/codemirror kvcore/http/static/code
 COPY examples/audit examples/audit
 COPY extra-packages extra-packages
 COPY deploy/compose/image/check_packages.sh ./
-# Plugins to install, separated by spaces: see "Deploy a plugin" in docs/extend/plugins.md.
+# Plugins to install, separated by spaces: see docs/extend/deploy-plugins.md.
 ARG EXTRA_PACKAGES=
 # In a package registry, the name kvcore may be somebody else's. So one command installs kvcore and the plugins, and this
 # constraint is for a plugin that needs kvcore while it is built. In constraints.txt, that line would crash pip 25.

@@ -1,4 +1,4 @@
-"""Plugins in the containers, with the steps of "Deploy a plugin" in docs/extend/plugins.md."""
+"""Plugins in the containers, with the steps of docs/extend/deploy-plugins.md."""
 
 from __future__ import annotations
 
