@@ -81,8 +81,7 @@ nav:
       - docs/deploy/bare-machines.md
       - docs/deploy/kubernetes.md
       - docs/deploy/aws.md
-      - docs/deploy/azure.md
-      - docs/deploy/gcp.md
+      - docs/deploy/azure-and-gcp.md
       - docs/deploy/nginx.md
       - docs/deploy/proxies.md
       - docs/deploy/tls.md
