@@ -138,7 +138,7 @@ def test_a_release_has_all_files(tmp_path: Path) -> None:
     require_tool("shasum")
     for folder in ("clients", "kvcore", "plugins", "scripts"):
         copy_sources(folder, tmp_path / folder)
-    for file in (".gitignore", "CHANGELOG.md", "LICENSE", "pyproject.toml", "README.md"):
+    for file in (".gitignore", "LICENSE", "pyproject.toml", "README.md"):
         shutil.copy(ROOT / file, tmp_path)
     for name, script in (("docker", FAKE_DOCKER), ("git", "#!/bin/sh\n")):
         (tmp_path / name).write_text(script)
@@ -148,6 +148,13 @@ def test_a_release_has_all_files(tmp_path: Path) -> None:
     earlier_release.parent.mkdir()
     earlier_release.touch()
 
+    # Between two releases, the changelog's only entry has the heading "Unreleased".
+    (tmp_path / "CHANGELOG.md").write_text("# Changelog\n\n## Unreleased\n")
+    command = [tmp_path / "scripts/release.sh", f"v{__version__}"]
+    refusal = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert f'CHANGELOG.md needs the heading "## {__version__}"' in refusal.stderr
+
+    (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n\n## {__version__} - 2030-01-31\n")
     run(f"scripts/release.sh v{__version__}", tmp_path, PATH=f"{tmp_path}:{os.environ['PATH']}")
     assert earlier_release.exists()
 
