@@ -179,9 +179,8 @@ class Cache(Protocol):
 class AcceptedWrites(Protocol):
     """The capability ACCEPTED_WRITES of a cache: it shows writes that are still queued.
 
-    If the cache lacks this capability, a node also writes each accepted write to the store before it responds, so that
-    the next read sees the write. Declare PINNING too if you can: otherwise each transaction, listing and read from the
-    store waits for the workers.
+    With this capability, reads see the writes that are accepted while the store is down. Unless the cache also has
+    PINNING, a node writes each accepted write to the store before it responds, because the cache may lose the entry.
     """
 
     async def raise_cache_floor(self, version: Version) -> None:

@@ -62,7 +62,7 @@ class LastSeen(msgspec.Struct, frozen=True):
         if not self.is_missing:
             return value.version >= self.version
 
-        # The store lacks accepted deletes, and the node's cache may lack stored deletes. So only the tier that has
+        # The store may reject a delete, and the node's cache may lack stored deletes. So only the tier that has
         # shown the key as missing can show that it exists again. That needs a newer version, except in the store,
         # where an import can bring the same version back.
         if from_store != self.is_stored:

@@ -155,6 +155,10 @@ class HybridClock:
         """Return True if `stamp` would raise an error, because the wall clock was set back."""
         return self._last >> _COUNTER_BITS > self.now_ms() + self._max_ahead_ms
 
+    def latest_ms(self) -> int:
+        """Return the wall clock, or the time of the newest version that was stamped or observed if that is later."""
+        return max(self.now_ms(), self._last >> _COUNTER_BITS)
+
     def ahead_ms(self) -> int:
         """Return by how many milliseconds the newest version seen is ahead of the wall clock, or 0.
 

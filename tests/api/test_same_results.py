@@ -36,6 +36,20 @@ class PausingQueue(MemoryQueue):
             yield hold(deliveries)
 
 
+@pytest.mark.parametrize("kvcore_config", [{}, {"profile": "memory"}])
+def test_a_full_copy_is_not_complete_without_a_write_from_between_its_pages(kvcore_client):
+    """The listing has passed that key, so the copy must go on with the log."""
+    kvcore_client.put_many({"a": 1, "c": 1}, ack="stored")
+    page = kvcore_client.changes(after="beginning", limit=1)
+    kvcore_client.put("0", 1)
+
+    keys = []
+    while page.more:
+        page = kvcore_client.changes(after=page.cursor)
+        keys += [change.key for change in page.changes]
+    assert keys == ["c", "0"]
+
+
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 30))])
 def test_random_operations_give_the_same_results(_kvcore_server, seed):  # noqa: PT019 - the test needs two nodes
     """The cache has room for three keys, and for two of the long values."""

@@ -115,7 +115,6 @@ def test_deleting_a_prefix_covers_writes_that_are_still_queued(
     put_and_cache(http, replaced)
     kill_workers(linked)
     assert [http.put(url, json="queued").status_code for url in (replaced, created, outside)] == [202] * 3
-    assert http.get(created, headers=NO_CACHE).status_code == 404
     if cache == "cleared":
         http.post(f"{node}/admin/cache/clear", json={}).raise_for_status()
     assert http.delete(f"{linked.urls[1]}/keys", params={"prefix": f"{key}/", "ack": "stored"}).json()["cursor"] is None
@@ -174,7 +173,7 @@ def test_the_cache_is_repaired_if_the_workers_are_cut_off_from_it(
         linked.links[worker.name, "cache"].cut()
         linked.links[worker.name, "store"].cut()
     delete = http.delete(url)
-    http.post(f"{node}/admin/cache/clear", json={}).raise_for_status()
+    linked.redis._command(linked.redis.current_master().port, "FLUSHALL")
     wait_for(lambda: http.get(url).headers["cache-status"] == HIT, "the key is cached again")
     assert http.get(url).json() == "old"
     for worker in linked.service.workers:

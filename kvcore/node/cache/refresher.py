@@ -51,7 +51,7 @@ class CacheRefresher:
         if not self.exists:
             return True
 
-        requests = build_refreshes(mutations, results, self._ttl_policy)
+        requests = build_refreshes(mutations, results, self._ttl_policy, drops_rejected=False)
         if stored:
             requests += _build_invalidations(stored.items())
 
@@ -145,14 +145,15 @@ class CacheRefresher:
 
 
 def build_refreshes(
-    mutations: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy
+    mutations: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy, *, drops_rejected: bool = True
 ) -> list[RefreshRequest]:
     """Return one request for each key, with the highest version that the store is known to have.
 
     For a mutation that a prefix fence or the purge horizon has stopped, that bound counts as the stored version.
 
     The cache may show a rejected mutation, because the queue had accepted it. Its request has a version just above the
-    rejected one, which drops that entry and keeps newer entries.
+    rejected one, which drops that entry and keeps newer entries. It also drops the pin of an earlier write, so only a
+    worker, which has handled the earlier writes, sets `drops_rejected`. A node only releases its lease.
     """
     by_key: dict[str, RefreshRequest] = {}
     rejected = ApplyStatus.REJECTED
@@ -161,7 +162,7 @@ def build_refreshes(
         stored_version = result.version
         entry = None  # without an entry, the request only drops older entries
         if result.status is rejected:
-            stored_version = max(stored_version, just_above(mutation.version))
+            stored_version = max(stored_version, just_above(mutation.version) if drops_rejected else ZERO)
         elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
             # A restored entry is not cached, because the store may already have had its version with another value.
             entry = None if mutation.entry.is_large else mutation.entry

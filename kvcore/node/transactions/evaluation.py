@@ -479,7 +479,7 @@ class Evaluation:
     def _new_version(self, key: str, *, was_read: bool) -> Version:
         """Return the version of a write. `was_read` is True if the request depends on the state of the key.
 
-        Suppose that a request reads version 4 while a delete with version 5 is still queued. With version 6, its write
+        Suppose that a request reads version 4 while a delete with version 5 is on its way. With version 6, its write
         would undo a delete that it has never seen. So after a read, the new version is the successor of version 4: it
         sorts directly after 4 and before 5, and the delete wins. A blind write simply gets a new timestamp.
 

@@ -5,10 +5,11 @@ first. Every request that reads the store first lets `Backlog` bring the store u
 
 * The cache pins each accepted write until the store has it. The node copies the pinned entries to the store. When a
   worker applies the same write later, the store already has its version, and nothing changes.
-* If the cache is unreachable, has a gap or cannot pin, it cannot say what is queued. The request then waits for the
-  workers (`drain`), and fails if they take too long.
-* Without a cache, a node stores each accepted write before it responds, unless the store is down. So requests wait for
-  the workers only after an outage of the store, and after the start of the process.
+* If the cache is unreachable or has a gap, it cannot say what is queued. The request then waits for the workers
+  (`drain`), and fails if they take too long. That the invalidator does not trust the cache is no such reason, because
+  clearing the cache keeps the pins.
+* If there is no cache, or it cannot pin, a node stores each accepted write before it responds, unless the store is
+  down. So requests wait for the workers only after an outage of the store, and after the start of the process.
 
 The cache must be asked before the store is read. Otherwise a worker could store and unpin a write between the two.
 """
@@ -26,7 +27,7 @@ from kvcore.backends.queue import Queue
 from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, UnavailableError, outcome_not_applied, unwrap
-from kvcore.model import Mutation
+from kvcore.model import ApplyStatus, Mutation, just_above
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.pins import CachePins
 from kvcore.node.clock import HybridClock
@@ -52,7 +53,7 @@ _OUTAGE_MARGIN_S: Final = 3.0
 class Backlog:
     """Brings the store up to date for some keys. On a node with a queue, `run` must run in the background.
 
-    The methods raise `UnavailableError` with the outcome "not-applied" if the store may still lack such a write.
+    The methods raise `UnavailableError` with the outcome "not-applied" if the store or the workers take too long.
 
     Attributes:
         may_exist: This node or another one may have queued writes. Otherwise the methods do nothing.
@@ -83,7 +84,7 @@ class Backlog:
         self._write_breaker = store.write_breaker
         self._direct_writer = direct_writer
         self._now_s = asyncio.get_running_loop().time
-        self._outage_until = -math.inf
+        self._outage_until: float | None = None  # None: no outage since the start
 
     async def aclose(self) -> None:
         """Stop waiting for the workers."""
@@ -107,7 +108,7 @@ class Backlog:
         return (await self._store_pages([key_range], inline=True)).get(key_range) if self.may_exist else None
 
     def record_outage(self) -> None:
-        """Note that the store is down, so a node without a cache may accept writes that nothing shows."""
+        """Note that the store is down, so a node without pins may accept writes that it cannot find again."""
         self._outage_until = self._now_s() + _OUTAGE_MARGIN_S
 
     async def _store_pages(self, ranges: Sequence[KeyRange], *, inline: bool) -> dict[KeyRange, str]:
@@ -133,16 +134,25 @@ class Backlog:
                             last_keys[key_range] = writes[-1].key
 
                 if writes:
-                    with outcome_not_applied():  # these writes belong to other requests
-                        deadline_at = self._now_s() + self._deadline_s
-                        for result in await self._direct_writer.store_mutations(writes, deadline_at):
-                            unwrap(result)
+                    await self._store(writes)
         return last_keys
+
+    async def _store(self, writes: Sequence[Mutation]) -> None:
+        with outcome_not_applied():  # these writes belong to other requests
+            results = await self._direct_writer.store_mutations(writes, self._now_s() + self._deadline_s)
+            pairs = zip(writes, map(unwrap, results), strict=True)
+            rejected = [write for write, result in pairs if result.status is ApplyStatus.REJECTED]
+
+            # A rejected write may have replaced the pin of an earlier write of its key, which only a worker has now.
+            if rejected and self._drain is not None:
+                await self.wait_for_workers()
+                await self._cache.refresher.invalidate((write.key, just_above(write.version)) for write in rejected)
 
     async def _wait_without_pins(self) -> None:
         if self._drain is None:
             return
-        if self._cache.shows_accepted_writes or self._drain.drained_at <= self._outage_until:
+        has_just_started = self._drain.drained_at == -math.inf
+        if has_just_started or (self._outage_until is not None and self._drain.drained_at <= self._outage_until):
             await self.wait_for_workers()
 
     async def wait_for_workers(self) -> None:
@@ -161,8 +171,9 @@ class Backlog:
             message = f"{reason}: the workers have not stored them within {self._wait_s:g} s, see `kvctl status`"
             raise UnavailableError(message, outcome="not-applied") from None
         except UnavailableError as error:
-            # A node that has no cache and has seen no outage needs no queue, even if it has only just started.
-            if self._cache.shows_accepted_writes or self._outage_until > -math.inf:
+            # Without pins, only an outage of the store leaves writes unstored. If this process has seen none, the
+            # loss of the queue alone must not fail its requests.
+            if self._pins is not None or self._outage_until is not None:
                 message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
                 raise UnavailableError(message, outcome="not-applied") from error
 
@@ -178,7 +189,7 @@ class Backlog:
                     if self._now_s() >= sweep_at:
                         sweep_at = self._now_s() + _SWEEP_INTERVAL_S
                         await self._sweep(self._pins)
-                elif not self._cache.shows_accepted_writes:
+                else:
                     await self._watch_store()
             except UnavailableError as error:
                 logger.debug("could not catch up with the queue: %s", error)
@@ -208,5 +219,5 @@ class Backlog:
             await self._cache.store_probe.check()
         if self._cache.store_probe.is_down or self._write_breaker.state is not BreakerState.CLOSED:
             self.record_outage()
-        elif self._now_s() > self._outage_until:
+        elif self._outage_until is None or self._now_s() > self._outage_until:
             await self._wait_without_pins()

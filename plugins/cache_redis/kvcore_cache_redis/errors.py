@@ -37,8 +37,8 @@ _CLUSTER: Final = (
 )
 _FORBIDDEN: Final = (
     "it forbids scripts, or a command or key that the cache needs",
-    "add the ACL rules `~<namespace>* +eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl` to the user,"
-    " and do not rename these commands",
+    "add the ACL rules `~<namespace>* +eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl +zadd +zrem"
+    " +zrangebylex +zrevrangebylex` to the user, and do not rename these commands",
 )
 _DATABASE: Final = ("it refuses to select the database", "use database 0 in cache.redis.url and cache.redis.database")
 _NO_WRITES: Final = ("it refuses writes", "check its replicas (min-replicas-to-write) and its disk")

@@ -87,7 +87,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
         LastSeen,
         "admits",
         lambda *_, **__: True,
-        ["backlog"],
+        ["backlog", "partition", "cache loss"],
         ["put", "delete"],
         "went back",
     ),

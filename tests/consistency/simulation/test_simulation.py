@@ -16,11 +16,10 @@ from kvcore.backends.identity import IdentityTracker
 from kvcore.errors import ConditionFailedError
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.leases import Leases
-from kvcore.node.reads import ReadPath
 from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation, pending
+from kvcore.node.writes.backlog import Backlog
 from kvcore_cache_memory.cache import MemoryCache
-from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.failover import CacheServer
 from tests.consistency.simulation.simulation import simulate
 
@@ -119,10 +118,10 @@ def test_without_confirmed_installs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_without_fences(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checker fails if a queued write can outlive the deletion of its prefix."""
-    monkeypatch.setattr(MemoryStore, "add_prefix_fence", do_nothing)
-    assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "prefix"])
+def test_without_the_wait_for_the_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checker fails if a read from the store goes on although the cache has lost a pinned entry."""
+    monkeypatch.setattr(Backlog, "wait_for_workers", do_nothing)
+    assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "no-cache"])
 
 
 @pytest.mark.slow
@@ -148,10 +147,10 @@ def test_without_callers_in_digests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_without_the_wait_for_a_lost_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The run fails if a condition names a queued version that the cache has lost, and gets 412 at once."""
-    monkeypatch.setattr(ReadPath, "wait_for_versions", do_nothing)
-    assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "match"], ("did not wait",))
+def test_with_a_gap_that_is_closed_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails if the drain ignores the writes that workers hold."""
+    monkeypatch.setattr("kvcore.node.writes.drain._holds_writes_until", lambda stats, until_ms: False)
+    assert_checker_fails(monkeypatch, ["backlog", "cache loss"], ["accepted", "present", "no-cache"])
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from deploy.servers.ports import free_port
 from deploy.servers.redis import redis_command
 from kvcore.backends.cache import InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.factory import Finding
+from kvcore.backends.key_range import KeyRange
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
 from kvcore.system.secret import Secret
@@ -101,7 +102,7 @@ async def test_finds_a_forbidden_command(
         with pytest.raises(UnavailableError, match="forbids"):
             await cache.raise_cache_floor(version(1))
         with pytest.raises(UnavailableError, match="forbids"):
-            await cache.scan("", None)
+            await cache.pinned([KeyRange()])
     if how == "acl":
         redis_command(server.port, "ACL", "SETUSER", "default", *finding.remedy.split("`")[1].split()[1:])
         assert await problems(make_settings(server)) == []

@@ -40,7 +40,9 @@ async def test_connects_by_url(start_redis: StartRedis, make_settings: MakeSetti
 @pytest.mark.slow
 async def test_the_cluster_view_needs_no_further_commands(start_redis: StartRedis, make_settings: MakeSettings) -> None:
     """Without INFO the server has no version. Reports do not count as keys, and outlast clearing the cache."""
-    commands = "+eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl"
+    commands = (
+        "+eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl +zadd +zrem +zrangebylex +zrevrangebylex"
+    )
     server = start_redis(extra_config=f"user shop on >secret ~kvcore* {commands}")
     async with open_redis(make_settings(server, username="shop", password=Secret("secret"))) as cache:
         await cache.save_report("0a", b"report")

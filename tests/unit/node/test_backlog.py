@@ -1,7 +1,7 @@
 """A request sees every write that was acknowledged before it began, or gets 503."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
@@ -100,13 +100,11 @@ async def test_sees_an_accepted_write_without_workers_or_queue(request_value):
 
 
 @each_request
-@pytest.mark.parametrize("loss", ["unreachable", "hanging", "evicted", "cannot pin"])
+@pytest.mark.parametrize("loss", ["unreachable", "hanging", "evicted"])
 async def test_waits_for_the_workers_if_the_cache_cannot_say_what_is_queued(request_value, loss):
     """Without a worker the request fails, and names the workers. With a worker it sees the write."""
     cluster = FakeCluster()
-    if loss == "cannot pin":
-        cluster.cache = EvictingCache()
-    service = cluster.node()
+    service = cluster.service
     await accept_a_write(service)
     lose_the_write(cluster, loss)
 
@@ -116,6 +114,75 @@ async def test_waits_for_the_workers_if_the_cache_cannot_say_what_is_queued(requ
 
     async with cluster.run_worker():
         assert await request_value(service) == b"111"
+
+
+@each_request
+async def test_a_cache_that_cannot_pin_only_makes_writes_slower(request_value):
+    """The node stores each write, so the request needs neither the cache's entry nor the queue."""
+    cluster = FakeCluster()
+    service = cluster.node(cache=(cache := EvictingCache()))
+    async with running_backlog(service):
+        await service.batch.backlog.started.wait()
+        await accept_a_write(service)
+        cache.slots.clear()
+        cluster.fail(queue="before")
+        assert await request_value(service) == b"111"
+
+
+async def test_waits_for_a_write_whose_version_is_ahead_of_the_wall_clock():
+    """The node has seen a version of a node whose clock is fast."""
+    cluster = FakeCluster()
+    await cluster.node(ahead_ms=5000).put("a/1", b"1", ack="stored")
+    await cluster.service.put("a/1", b"111")
+    cluster.fail(cache="before")
+
+    async with cluster.queue.consume("writes", 10) as deliveries:
+        await anext(deliveries)
+        with pytest.raises(UnavailableError, match="the workers have not stored"):
+            await increment(cluster.service)
+
+
+async def test_waits_for_a_write_that_returns_to_the_queue_after_the_probe():
+    """One worker settles the probe. The other worker dies, so its write waits again."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.service)
+    await cluster.service.put("other", b"1")
+    cluster.cache.slots.clear()
+
+    async with cluster.queue.consume("writes", 1) as dying, cluster.queue.consume("writes", 10) as other:
+        await anext(dying)
+        request = asyncio.create_task(increment(cluster.service))
+        await asyncio.sleep(0.01)
+        delivery = await anext(other)
+        await delivery.settle(await cluster.store.apply([message.mutation for message in delivery.messages]))
+
+    with pytest.raises(UnavailableError, match="the workers have not stored"):
+        await request
+
+
+@pytest.mark.parametrize("ack", ["accepted", "stored"])
+async def test_a_rejected_write_hides_no_earlier_write(ack):
+    """If the rejected write has replaced the pin, only a worker still has the earlier write."""
+    cluster = FakeCluster()
+    cluster.store.rejected_values.add(b"bad")
+    await accept_a_write(cluster.service)
+    await cluster.service.batch.write([Write("a/1", b"bad")], ack=ack)
+
+    for _ in range(2 * (ack == "accepted")):
+        with pytest.raises(UnavailableError, match="the workers have not stored"):
+            await increment(cluster.service)
+    async with cluster.run_worker() if ack == "accepted" else nullcontext():
+        assert await increment(cluster.service) == b"111"
+
+
+async def test_a_later_page_of_a_deletion_sees_a_write_from_between_the_pages():
+    """As without a queue, the deletion covers a key that it has not passed yet."""
+    cluster = FakeCluster()
+    service = cluster.service.batch
+    await service.write([Write("a/1", b"1"), Write("a/2", b"1")])
+    first = await service.delete_prefix("a/", limit=1, undo=False)
+    await cluster.service.put("a/3", b"1")
+    assert (await service.delete_prefix("a/", after=first.after, limit=10, undo=False)).keys == ["a/2", "a/3"]
 
 
 async def test_plain_reads_and_writes_never_wait_for_the_workers():
@@ -254,16 +321,21 @@ async def test_a_pin_that_no_worker_will_end_goes_once_the_workers_have_caught_u
     assert cluster.store.entries["a/1"].value == b"1"
 
 
-async def test_a_dead_letter_is_not_pinned():
-    """Neither a worker nor a listing that meets the write leaves it in the cache."""
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_dead_letter_does_not_stay_pinned(is_late):
+    """Its worker ends the pin. If its node was paused, and has added the pin afterwards, the sweep ends it."""
     cluster = FakeCluster()
     cluster.store.rejected_values.add(b"bad")
-    await cluster.service.batch.write([Write("a/1", b"bad"), Write("b/1", b"bad")])
-    assert (await cluster.service.batch.scan("a/", limit=10)).items == []
-
+    await cluster.service.put("a/1", b"bad")
+    slots, pins = dict(cluster.cache.slots), dict(cluster.cache.pins)
     async with cluster.run_worker():
         await cluster.wait_until_drained()
-    assert (cluster.cache.pins, len(cluster.queue.rejected)) == ({}, 2)
+
+    if is_late:
+        cluster.cache.slots, cluster.cache.pins = slots, pins
+        async with running_backlog(cluster.service):
+            await asyncio.sleep(15)
+    assert (cluster.cache.pins, len(cluster.queue.rejected)) == ({}, 1)
 
 
 async def test_a_write_that_neither_cache_nor_store_shows_is_not_acknowledged():

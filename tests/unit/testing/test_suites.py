@@ -101,25 +101,35 @@ class _ShortensVersions(MemoryCache):
         return await super().refresh([replace(refresh, version=Version(refresh.version[:47])) for refresh in refreshes])
 
 
-@breaks("test_scans_a_prefix_literally")
-class _ScansPatterns(MemoryCache):
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        return await super().scan(prefix.rstrip("*"), cursor)
+@breaks("test_neither_its_ttl_nor_clear_removes_a_pinned_entry")
+class _ClearsPins(MemoryCache):
+    async def clear(self) -> None:
+        self._pinned.clear()
+        await super().clear()
 
 
-@breaks("test_scans_entries_but_not_leases")
-class _ScansNoTombstones(MemoryCache):
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        keys = list((await super().scan(prefix, cursor)).versions)
-        entries = zip(keys, await self.read(keys), strict=True)
-        return CachePage({key: entry.version for key, entry in entries if entry and entry.value}, None)
+@breaks("test_a_pin_ends_exactly_when_the_store_has_its_version")
+class _KeepsPinsWithoutAnEntry(MemoryCache):
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        return await super().refresh([refresh for refresh in refreshes if refresh.entry])
 
 
-@breaks("test_a_scan_misses_no_entry_while_others_change")
-class _ScansByPosition(MemoryCache):
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        versions = list((await super().scan(prefix, None)).versions.items())
-        return CachePage(dict(versions[1000:]), None) if cursor else CachePage(dict(versions[:1000]), "rest")
+@breaks("test_lists_pinned_entries_in_the_order_of_their_keys")
+class _ListsPinsForwards(MemoryCache):
+    async def pinned(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
+        return await super().pinned([replace(key_range, reverse=False) for key_range in ranges])
+
+
+@breaks("test_lists_a_long_backlog_in_pages")
+class _HidesFurtherPins(MemoryCache):
+    async def pinned(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
+        return [replace(page, more=False) for page in await super().pinned(ranges)]
+
+
+@breaks("test_closes_only_the_gap_that_is_open")
+class _ClosesAnyGap(MemoryCache):
+    async def close_gap(self, gap: str) -> None:
+        self._gap = ""
 
 
 @breaks("test_the_floor_stops_older_accepted_entries")
