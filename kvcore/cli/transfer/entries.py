@@ -76,7 +76,10 @@ _MEANING: Final = re.compile(
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|[- ]")
 _NUMBER_OR_NULL: Final = re.compile(rb'"?[0-9.]+"?|null')
 _UNSET_VALUES: Final = (b"null", b"false", b'""')
-_PLAIN_VALUES: Final = (b'"utf-8"', b'"utf8"', b'"json"', b'"application/json"', b'"none"')
+_PLAIN_VALUES: Final = (b"0", b'"utf-8"', b'"utf8"', b'"json"', b'"application/json"', b'"none"')
+"""With these values, a member that `_MEANING` matches changes nothing. SQL databases write 0 for false."""
+_TELLING_VALUES: Final = (b'"base64"', b'"hex"', b'"gzip"', b'"delete"')
+"""With these values, a member of any name changes what is to be stored, as in `"format": "base64"`."""
 _NO_TTL: Final = -1
 """What Redis and its dump programs write for a key that does not expire."""
 _MIN_UNIX_TIME_S: Final = 10**9
@@ -258,15 +261,16 @@ def _apply_other_members(item: ImportItem, members: Members, now_s: float) -> Im
 
     for name, member in members.items():
         words = _WORD_BOUNDARY.sub("_", name).lower()
-        is_lifetime = _LIFETIME.search(words)
-        if not (is_lifetime or _MEANING.search(words)) or bytes(member) in _UNSET_VALUES:
+        value = bytes(member).lower()
+        if value in _UNSET_VALUES or (words in ("ttl", "pttl") and value == b"%d" % _NO_TTL):
             continue
-        if is_lifetime:
+
+        if _LIFETIME.search(words):
             raise RequestError(
                 f"the member {name[:40]!r} may set a lifetime. Replace it by 'ttl' in seconds or by 'expires_at', or"
                 " remove it"
             )
-        if bytes(member).lower() not in _PLAIN_VALUES:
+        if value in _TELLING_VALUES or (_MEANING.search(words) and value not in _PLAIN_VALUES):
             raise RequestError(
                 f"the member {name[:40]!r} may change what is to be stored. Remove it, and give JSON as 'value', or"
                 " bytes as 'value_base64' with a 'media_type'"

@@ -66,6 +66,11 @@ def test_a_lifetime_is_applied(node: MemoryNode, entry: dict[str, Any], name: st
         {"compressed": True},
         {"contentType": "text/html"},
         {"deleted": True},
+        {"deleted": 1},
+        {"expires": 0},
+        {"format": "base64"},
+        {"valueType": "HEX"},
+        {"action": "delete"},
         {"if_none_match": "*"},
     ],
     ids=str,
@@ -82,6 +87,7 @@ def test_a_member_that_matters_is_never_dropped(node: MemoryNode, members: dict[
 def test_members_without_an_effect_are_dropped(node: MemoryNode) -> None:
     """They are unset, or only resemble a name that matters."""
     unset = {"ttl": -1, "expiration": None, "base64": False, "deleted": False, "encoding": "UTF-8"}
+    unset |= {"is_deleted": 0, "pttl": -1, "action": "set"}
     assert (
         run([{"key": "a", "value": "dGVh", "metadata": {"ttl": 1}, "settled": 1, "title": "x"} | unset]).exit_code == 0
     )
