@@ -23,10 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from importlib import resources
 from typing import Any, Final, NamedTuple
@@ -39,16 +37,13 @@ from redis.asyncio.connection import Connection
 from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
+from kvcore_cache_redis.pool import Pool
 from kvcore_cache_redis.settings import Address, RedisSettings
-
-logger = logging.getLogger(__name__)
 
 Argument = str | bytes | int
 
 CHECK_VALID_S: Final = 2.0
 """How long a successful check is valid. After this time, a node stops using the master until a check succeeds again."""
-_POOL_CLOSED: Final = None
-_RETRY_DELAY_S: Final = 0.05
 
 
 class Script:
@@ -315,113 +310,3 @@ class Master:
             raise
 
         return connection
-
-
-class Pool:
-    """A pool of up to `size` connections. Each serves one call at a time.
-
-    Unlike the pools of redis-py, this pool opens connections in a background task, not in the calls that need them. So
-    a call with a short deadline cannot interrupt a handshake, and a call that can wait for an existing connection does
-    not fail because another connection cannot be opened.
-
-    When a call is cancelled, its connection is not closed at once: the pool waits up to `timeout_s` for the reply,
-    discards it, and reuses the connection. Otherwise a distant server might never be usable. Each new connection would
-    go to a call that has spent most of its deadline waiting for it, and would be closed when that call times out.
-    """
-
-    def __init__(self, connect: Callable[[], Awaitable[Connection]], size: int, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
-        self._reclaiming: set[asyncio.Task[None]] = set()
-        self._connect = connect
-        self._size = size
-        self._connections: set[Connection] = set()
-        self._free: asyncio.LifoQueue[Connection | None] = asyncio.LifoQueue()
-        self._waiter_count = 0
-        self._opener: asyncio.Task[None] | None = None
-        self._close_reason = ""
-
-    @property
-    def counts(self) -> tuple[int, int]:
-        """The number of connections, and how many of them calls use now."""
-        return len(self._connections), len(self._connections) - self._free.qsize()
-
-    async def acquire(self) -> Connection:
-        """Wait for a free connection. Return it with `release`.
-
-        Raises:
-            UnavailableError: The pool was closed.
-        """
-        while True:
-            self._waiter_count += 1
-            self._open_more()
-            try:
-                connection = await self._free.get()
-            finally:
-                self._waiter_count -= 1
-
-            if connection is _POOL_CLOSED:
-                self._free.put_nowait(_POOL_CLOSED)  # wake the next waiting call too
-                raise UnavailableError(self._close_reason, outcome="not-applied")
-            if not await connection.can_read():
-                return connection
-
-            await connection.disconnect(nowait=True)  # an idle connection is readable only if the server has closed it
-            self.release(connection)
-
-    def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:
-        """Give a connection back, even a closed one. `is_reply_due`: its call was cancelled before the reply came."""
-        if is_reply_due and connection.is_connected and not self._close_reason:
-            task = asyncio.create_task(self._reclaim(connection))
-            self._reclaiming.add(task)
-            task.add_done_callback(self._reclaiming.discard)
-        elif connection.is_connected and not is_reply_due:
-            self._free.put_nowait(connection)
-        elif not self._close_reason:  # if the pool is closing, `aclose` closes the connection
-            self._connections.discard(connection)
-            self._open_more()
-
-    async def _reclaim(self, connection: Connection) -> None:
-        """Read and discard the reply to a cancelled call, then give its connection back."""
-        with suppress(*DRIVER_ERRORS):  # redis-py closes the connection unless it has read the whole reply
-            async with asyncio.timeout(self._timeout_s):
-                await connection.read_response(disable_decoding=True)
-        self.release(connection)
-
-    async def aclose(self, reason: str) -> None:
-        """Close all connections, including those in use. Waiting calls fail with `reason`."""
-        self._close_reason = reason
-
-        pending = [task for task in self._reclaiming if not task.done()]
-        for task in pending:
-            task.cancel()
-        await asyncio.gather(*pending, return_exceptions=True)
-
-        if self._opener is not None:
-            self._opener.cancel()
-            await asyncio.wait([self._opener])
-
-        self._free.put_nowait(_POOL_CLOSED)
-        await asyncio.gather(*map(close, self._connections))
-
-    def _open_more(self) -> None:
-        if self._needs_more_connections and (self._opener is None or self._opener.done()):
-            self._opener = asyncio.create_task(self._open_until_enough())
-
-    @property
-    def _needs_more_connections(self) -> bool:
-        return (
-            self._waiter_count > self._free.qsize() and len(self._connections) < self._size and not self._close_reason
-        )
-
-    async def _open_until_enough(self) -> None:
-        while self._needs_more_connections:
-            try:
-                connection = await self._connect()
-            except UnavailableError:
-                await asyncio.sleep(_RETRY_DELAY_S)  # if the server is down, this repeats until `aclose`
-            except Exception:  # the task must go on, or the waiting calls would never get a connection
-                logger.exception("unexpected error while connecting to Redis")
-                await asyncio.sleep(_RETRY_DELAY_S)  # do not flood the log
-            else:
-                self._connections.add(connection)
-                self._free.put_nowait(connection)
