@@ -511,6 +511,32 @@ async def test_messages_that_other_processes_hold_are_counted(queue: RabbitQueue
 
 
 @pytest.mark.slow
+async def test_a_write_on_its_way_to_a_worker_is_never_reported_as_stored(queue, settings):
+    """The worker gets the request for its count, but has not read the message yet."""
+
+    async def has_left_the_queue():
+        stats = await queue.stats()
+        return None if stats.waiting["writes"] else stats
+
+    async with connected_queue(replace(settings, heartbeat_s=30)) as worker, worker.consume("writes", 10):
+        await worker.session.unacked_counter.subscribed.wait()
+        await queue.session.unacked_counter.subscribed.wait()
+        transport = worker.session.consumer_connection._writer.transport
+        transport.pause_reading()
+        await queue.publish("writes", mutations(1))
+        stats = await eventually(has_left_the_queue, what="the delivery")
+        transport.resume_reading()
+    assert stats.oldest_unacked_ms == 0
+
+
+async def test_a_ping_does_not_wait_in_a_queue_without_workers(queue):
+    """A node would take it for a write that the store lacks."""
+    queue.session.publisher.confirmed_at = 0
+    await queue.ping()
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+@pytest.mark.slow
 async def test_a_suspended_process_keeps_its_connection(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
