@@ -22,7 +22,7 @@ _ADVICE: Final = {
 def parse_toml(text: str) -> dict[str, Any]:
     """Return the tables of a document. Raises ValueError with the cause, and with the line if that is known."""
     try:
-        tree = tomllib.loads(text)
+        tree = tomllib.loads(text + "\n")  # without a line end, an error in the last line gets no line number
     except tomllib.TOMLDecodeError as error:
         advice = [advice for pattern, advice in _ADVICE.items() if re.match(pattern, str(error))]
         if re.search("\xa0|\r(?!\n)", text):  # an editor shows neither

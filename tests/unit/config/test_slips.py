@@ -38,6 +38,8 @@ def read_password(content: bytes) -> object:
         ("store.sqlite", 'path = "~/kv.db"', "expands ~"),
         ("store.sqlite", 'path = "~ada/kv.db"', "expands ~"),
         ("store.sqlite", 'path = "$HOME/kv.db"', "variables"),
+        ("store.sqlite", 'path = "/home/$USER/kv.db"', "variables"),
+        ("store.sqlite", "path = 'C:\\Users\\%USERNAME%\\kv.db'", "variables"),
         ("store.sqlite", "backup_folder = '%APPDATA%\\kvcore'", "variables"),
         ("store.sqlite", 'path = "C:\\temp\\new.db"', "single quotes"),
         ("store.sqlite", 'path = "C:\\data\\kv.db"', "single quotes"),
@@ -59,6 +61,20 @@ def test_a_slip_is_refused_with_its_cause_and_line(table: str, line: str, cause:
     with pytest.raises(SettingsError, match=r"line 7\b") as raised:
         resolve_file(f'# settings\n[history]\nprefixes = [\n"a/",\n]\n[{table}]\n{line}\n[limits]\npage_bytes = 9999\n')
     assert cause in str(raised.value)
+
+
+@pytest.mark.parametrize("line", ["port = 2", "host =", 'host = "localhost'])
+def test_a_slip_in_an_unfinished_last_line_has_its_line(line: str) -> None:
+    """Notepad adds no line end to a file."""
+    with pytest.raises(SettingsError, match=r"line 3\b"):
+        resolve_file(f"[http]\nport = 1\n{line}")
+
+
+@pytest.mark.parametrize("path", ["./~/kv.db", "./$HOME/kv.db", "/data/./$USER/kv.db", "data/~/kv.db", "c$/kv.db"])
+def test_a_path_can_have_any_name(path: str) -> None:
+    """The refusal of a variable says how."""
+    settings = resolve_file(f'store.sqlite.path = "{path}"')
+    assert settings.backends["store"].path == path  # type: ignore[attr-defined]  # the settings of SQLite
 
 
 @pytest.mark.parametrize("host", ["::", "::1", "fe80::1%eth0", "::ffff:127.0.0.1", "0.0.0.0", "node-1.example"])  # noqa: S104 - nothing listens
