@@ -133,3 +133,36 @@ def test_postgresql(tmp_path: Path, has_old_database: bool) -> None:
         with service.run() as client:
             assert stored_names(client) == expected
             assert take_lock(client) > highest
+
+
+COMPOSE_RESTORE = """
+set -euf
+. "$1/deploy/compose/production/backup.sh"
+database=postgres folder=. processes=
+as_superuser() { psql --quiet --set ON_ERROR_STOP=1 postgres "$@"; }
+in_postgres() { "$@"; }
+fail() { echo "$*" >&2 && exit 1; }
+say() { echo "$*"; }
+for step in containers record_database restore_secrets run_job accept_database; do eval "$step() { :; }"; done
+pg_dump --format=custom saved >postgres.dump
+restore
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_old_database", [True, False])
+def test_compose_switches_the_database(tmp_path: Path, has_old_database: bool) -> None:
+    """The script also restores a database that somebody has dropped."""
+    with required(PostgresServer) as server:
+        variables = server._environment(server.primary)
+        variables["PATH"] = f"{Path(find_postgres_executable('pg_dump')).parent}:{os.environ['PATH']}"
+        server.execute("CREATE DATABASE saved")
+        if not has_old_database:
+            server.execute("DROP DATABASE kvcore")
+
+        command = ["sh", "-c", COMPOSE_RESTORE, "sh", str(Path(__file__).parents[2])]
+        result = subprocess.run(command, cwd=tmp_path, env=variables, check=False, capture_output=True, text=True)
+
+        assert result.returncode == 0, result.stderr
+        assert "could not" not in result.stdout
+        assert server.execute("SELECT datname FROM pg_database WHERE datname ~ 'kvcore|replaced'") == "kvcore"

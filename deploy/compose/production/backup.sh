@@ -107,22 +107,22 @@ restore() {
     running=$(containers "$processes")
     # shellcheck disable=SC2086 # a list of words
     [ -z "$running" ] || quietly docker stop $running
-    # `kvctl store accept` takes the stored tokens from the database `replaced`.
+    # `kvctl store accept` takes the stored tokens from the database `replaced`. The old database may be missing.
     case $database in
     postgres)
         as_superuser -c 'DROP DATABASE IF EXISTS replaced WITH (FORCE)' --output=/dev/null \
             -c "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'kvcore'" \
-            -c 'ALTER DATABASE kvcore RENAME TO replaced; ALTER DATABASE kvcore_restored RENAME TO kvcore'
+            -c "DO 'BEGIN ALTER DATABASE kvcore RENAME TO replaced; EXCEPTION WHEN invalid_catalog_name THEN END';
+                ALTER DATABASE kvcore_restored RENAME TO kvcore"
         ;;
     cockroach) in_cockroach use_backup ;;
     esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
     record_database
     restore_secrets
     run_job migrate
-    docker compose --progress quiet run --rm -T --no-deps worker store accept --yes >&2 </dev/null ||
-        fail_step "could not switch to this database, see above"
+    accept_database
     case $database in
-    postgres) as_superuser -c 'DROP DATABASE replaced WITH (FORCE)' ;;
+    postgres) as_superuser -c 'DROP DATABASE IF EXISTS replaced WITH (FORCE)' ;;
     cockroach) in_cockroach drop_replaced ;;
     esac || say "could not remove the old database, whose name is now replaced"
 }

@@ -142,9 +142,10 @@ record_database() {
     quietly docker compose run --rm -T --no-deps record-database || fail_step "could not record the database, see above"
 }
 
-# Tell the cache and the queues that this database replaces the one that they have served.
+# Tell the cache and the queues that this database replaces the one that they have served. Show the tokens that it accepts.
 accept_database() {
-    quietly docker compose run --rm -T --no-deps worker store accept --yes || fail_step "could not switch to this database, see above"
+    docker compose --progress quiet run --rm -T --no-deps worker store accept --yes >&2 </dev/null ||
+        fail_step "could not switch to this database, see above"
 }
 
 start_servers() {
