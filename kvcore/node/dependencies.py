@@ -28,7 +28,7 @@ from kvcore.backends.store import Store
 from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.backends.wrapper import find_unreadable, is_damaged, remove_wrappers
 from kvcore.config import ResolvedSettings
-from kvcore.config.settings import AUTH_NONE, NO_QUEUE
+from kvcore.config.settings import AUTH_NONE, NO_CACHE, NO_QUEUE
 from kvcore.errors import DamagedStoreError, KvcoreError, UnavailableError
 from kvcore.model import DEPENDENCY_ROWS, TOKENS_ROW, Entry, Mutation
 from kvcore.node.auth.authentication import is_open_by_default
@@ -43,6 +43,7 @@ logger = logging.getLogger(__name__)
 
 _TOKENS: Final = "tokens"
 _QUEUE: Final = "queue"
+_CACHE: Final = "cache"
 _WITHOUT_TOKENS: Final = (
     "this store is protected by tokens, but this node asks for none. Set auth.file, auth.tokens or auth.mode as before."
     f' To let everybody who can connect read and write, set auth.mode = "{AUTH_NONE}"'
@@ -50,6 +51,10 @@ _WITHOUT_TOKENS: Final = (
 _WITHOUT_QUEUE: Final = (
     "this store is used with a queue, which may hold acknowledged writes, but this node has no durable queue. Name the"
     f" queue with --queue or KVCORE_QUEUE. If it is empty and you want to remove it, set KVCORE_QUEUE={NO_QUEUE}"
+)
+_WITHOUT_CACHE: Final = (
+    "this store is used with a queue and a cache that shows the queued writes, but this process has no cache. Name the"
+    f" cache with --cache or KVCORE_CACHE. To remove it from all nodes and workers, set KVCORE_CACHE={NO_CACHE}"
 )
 _MAX_ROWS: Final = 1000
 _INSPECTION_DEADLINE_S: Final = 30.0
@@ -59,9 +64,10 @@ _UPDATE_INTERVAL_S: Final = 1.0
 
 
 def collect_dependencies(resolved: ResolvedSettings, plugins: PluginRegistry, store: Store) -> list[Dependency]:
-    """Return the dependencies of the plugins, and those of the core: the tokens and the queue."""
+    """Return the dependencies of the plugins, and those of the core: the tokens, the queue and its cache."""
     tokens_state = _get_tokens_state(resolved)
     queue_state = _get_queue_state(resolved, plugins)
+    cache_state = _get_cache_state(resolved, store, queue_state)
 
     async def find_stored_tokens(_: Store) -> str:
         (entry,) = await store.get([TOKENS_ROW])
@@ -73,6 +79,7 @@ def collect_dependencies(resolved: ResolvedSettings, plugins: PluginRegistry, st
         *(dependency for _, dependency in plugins.collect("kvcore_dependencies", resolved)),
         Dependency(name=_TOKENS, get_state=lambda: tokens_state, refusal=_WITHOUT_TOKENS, inspect=inspect),
         Dependency(name=_QUEUE, get_state=lambda: queue_state, refusal=_WITHOUT_QUEUE),
+        Dependency(name=_CACHE, get_state=lambda: cache_state, refusal=_WITHOUT_CACHE),
     ]
 
 
@@ -87,8 +94,20 @@ def _get_queue_state(resolved: ResolvedSettings, plugins: PluginRegistry) -> Dep
     if name != NO_QUEUE:
         return "used" if Capability.DURABLE in plugins.choose("queue", name).capabilities else "missing"
 
-    is_default = resolved.sources["queue.backend"] == f"profile {resolved.settings.profile}"
-    return "missing" if is_default else "given-up"
+    return "missing" if _is_default(resolved, "queue.backend") else "given-up"
+
+
+def _get_cache_state(resolved: ResolvedSettings, store: Store, queue_state: DependencyState) -> DependencyState:
+    """Only processes that share a queue depend on their cache, which shows them what the others have accepted."""
+    if Capability.SHARED not in store.capabilities or queue_state == "given-up":
+        return "given-up"
+    if resolved.settings.cache.backend != NO_CACHE:
+        return "used" if queue_state == "used" else "given-up"
+    return "missing" if _is_default(resolved, "cache.backend") else "given-up"
+
+
+def _is_default(resolved: ResolvedSettings, setting: str) -> bool:
+    return resolved.sources[setting].startswith(("profile ", "default "))
 
 
 class DependencyGuard:

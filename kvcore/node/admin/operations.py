@@ -151,7 +151,7 @@ class Administration:
         self._check_letters(letters, caller)
 
         stored = await store_puts(restore, filter_puts(letters))
-        # The queue gets the deletes, and the puts that the store has refused, which become dead letters again.
+        # The queue gets the deletes, the older puts of a key, and the refused puts, which become dead letters again.
         others = sorted({letter.id for letter in letters}.difference(stored))
         with outcome_unknown_if(bool(stored)):
             count = await self.discard(stored) if stored else 0

@@ -23,6 +23,8 @@ from tests.support.tokens import bearer, new_token, write_token_file
 
 OPERATOR = new_token()
 QUEUE = {"queue.backend": "fake", "worker.in_node": "true"}
+NO_CACHE = {"cache.backend": ""}
+"""`configure` leaves an empty setting out, and the default for a shared store is no cache."""
 
 
 class AuditPlugin(FakePlugin):
@@ -55,6 +57,7 @@ def configure(settings: dict[str, str], plugin: object = None) -> tuple[Any, Any
     """Return the arguments of `open_node` and `open_worker`."""
     plugins = fake_plugins(plugin)
     flags = {"store.backend": "fake", "cache.backend": "fake"} | settings
+    flags = {name: value for name, value in flags.items() if value}
     return resolve(plugins, environment={}, flags=flags), plugins
 
 
@@ -127,6 +130,23 @@ async def test_a_store_remembers_a_durable_queue(removal: dict[str, str]) -> Non
 
     assert await start(removal) == ""
     assert await start({}) == ""
+
+
+@pytest.mark.parametrize("removal", [QUEUE | {"cache.backend": "none"}, NO_CACHE | {"queue": "none"}])
+async def test_a_store_remembers_the_cache_beside_a_queue(removal: dict[str, str]) -> None:
+    """A process without that cache would not see the writes that the others have accepted."""
+    assert await start({}) == ""
+    assert await start(QUEUE | NO_CACHE) == ""
+    assert await start(QUEUE) == ""
+
+    assert "KVCORE_CACHE=none" in await start(QUEUE | NO_CACHE)
+    with pytest.raises(SettingsError, match="KVCORE_CACHE=none"):
+        async with open_worker(*configure(QUEUE | NO_CACHE)):
+            pass
+    assert "KVCORE_CACHE" not in await start({})
+
+    assert await start(removal) == ""
+    assert await start(QUEUE | NO_CACHE) == ""
 
 
 async def test_a_refusal_names_all_that_is_missing(tokens: dict[str, str]) -> None:
