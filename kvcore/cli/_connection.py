@@ -101,9 +101,13 @@ class Connection:
                 f"{self.token_file} has the hashes of a node's tokens, but --token-file needs your own token."
                 " To manage the tokens in this file, use `kvctl token` with --file"
             )
-        if not text.strip().isascii():
+
+        words = text.split()
+        if not words:
+            raise SettingsError(f"the token file {self.token_file} is empty")
+        if len(words) > 1 or not words[0].isascii():
             raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else")
-        return text.strip()
+        return words[0]
 
     def load_tls(self, url: str) -> TlsContext | None:
         """Return the certificates for a URL, or None if the URL has no TLS or no option names a certificate.

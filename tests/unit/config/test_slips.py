@@ -118,6 +118,20 @@ def test_another_kind_of_file_is_refused(arguments: str, content: bytes | None, 
     assert cause in kvctl(*arguments.split(), "file").stderr
 
 
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [("\n", "is empty"), ("# shop\nkv_secret", "nothing else"), ("Bearer kv_secret", "nothing else")],
+)
+def test_a_file_without_just_a_token_is_named(content: str, cause: str) -> None:
+    """A command that has failed leaves an empty file after `>`."""
+    Path("shop.token").write_text(content)
+    message = kvctl("get", "a", "--token-file", "shop.token").stderr
+
+    assert "shop.token" in message
+    assert cause in message
+    assert "secret" not in message
+
+
 @pytest.mark.parametrize("content", [b"green tea\n\n", b"\r\ngreen tea\r\n \r\n", b"\xef\xbb\xbfgreen tea\r"])
 def test_blank_lines_are_no_part_of_a_secret(content: bytes, caplog: pytest.LogCaptureFixture) -> None:
     """Editors add them."""
