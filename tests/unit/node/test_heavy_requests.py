@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvcore.backends.operations import ABSENT, Write
+from kvcore.backends.operations import ABSENT, Patch, Write
 from kvcore.node.items import WriteItem
 from tests.support.fake_cluster import FakeCluster
 
@@ -39,3 +39,28 @@ async def test_only_the_writes_of_one_request_are_added_up(count, value_bytes, c
     assert len(cluster.store.entries) == (0 if is_one_request else count)
     cluster.heal()
     await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize(
+    ("build", "overlaps"),
+    [
+        (lambda key: Write(key, bytes(100), condition=ABSENT), True),
+        (lambda key: Write(key, bytes(300), condition=ABSENT), False),
+        (lambda key: Patch(key, increment=1), False),
+    ],
+    ids=["small puts", "many bytes", "reads values"],
+)
+async def test_transactions_of_many_small_puts_overlap(build, overlaps):
+    """An import sends such transactions. Others may fill a slow link alone, so they take turns."""
+    cluster = FakeCluster(with_queue=False)
+    cluster.store.faults.planned.append("hang")
+    tasks = []
+    for name in ("first", "second"):
+        operations = [build(f"{name}/{number}") for number in range(1000)]
+        tasks.append(asyncio.create_task(cluster.service.batch.transact(operations)))
+        await asyncio.sleep(0.1)
+
+    assert [task.done() for task in tasks] == [False, overlaps]
+    assert len(cluster.store.entries) == (1000 if overlaps else 0)
+    cluster.heal()
+    await asyncio.gather(*tasks, return_exceptions=True)
