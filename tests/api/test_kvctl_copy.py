@@ -128,7 +128,7 @@ def test_an_interrupted_move_can_be_repeated(kv: Client, key: str, monkeypatch: 
     command = ("mv", "--prefix", f"{key}/a/", f"{key}/b/")
     assert "run the same command again" in kvctl(*command).stderr
     assert sorted(read(kv, key).values()) == list(range(300))
-    assert kvctl(*command).stdout == "moved 50\n"
+    assert kvctl(*command).stdout == "moved 172\n"  # the first transaction has moved 128
     assert kvctl(*command).exit_code == 0
     assert read(kv, f"{key}/a/") == {}
     assert read(kv, f"{key}/b/") == values

@@ -7,8 +7,12 @@ from typing import Final
 
 from kvcore.system.page_size import PageSize
 
-_ROW_BYTES: Final = 256
-"""Each key counts as at least this size, so that a database that is slow for each row gets fewer keys too."""
+_ROW_BYTES: Final = 2048
+"""Each key counts as at least this size, so that a database that is slow for each row gets fewer keys too.
+
+The first request thus has at most 128 keys. A transaction of 1,000 could time out, because a key with a history locks
+up to 102 rows.
+"""
 _MAX_LATENCY_S: Final = 5.0
 """Half of the time that the client waits for a response by default."""
 

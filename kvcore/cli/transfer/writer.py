@@ -179,7 +179,7 @@ class Comparison:
             if self._may_read:
                 return self._compare(items)
         except ForbiddenError:
-            if self._may_read:
+            if self._may_read:  # another thread may have warned meanwhile
                 self._may_read = False
                 print_message("warning: the token lacks the scope read, so existing values cannot be compared")
         return [if_hidden] * len(items)

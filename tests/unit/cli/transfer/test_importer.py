@@ -374,6 +374,18 @@ def test_requests_start_small_and_follow_the_speed_of_the_node(
     assert max(sizes) == pytest.approx(largest_kib << 10, rel=0.05)
 
 
+def test_the_first_transaction_has_few_keys(node: MemoryNode) -> None:
+    """A key with a history locks up to 102 rows, and a transaction that times out makes no progress."""
+    counts: list[int] = []
+    node.on_request = lambda request: counts.append(len(json.loads(request.content)["operations"]))
+
+    with make_client(node) as client:
+        ItemWriter(client)([ImportItem(f"k{number}", b"1", JSON) for number in range(1000)])
+
+    assert counts[0] <= 128
+    assert sum(counts) == 1000
+
+
 @pytest.mark.usefixtures("largest_requests")
 def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: ImportRunner) -> None:
     """A batch has up to 1,000 keys or 2 MiB, and several are under way at once."""
