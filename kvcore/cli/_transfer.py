@@ -420,4 +420,8 @@ def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
         + "".join(f" {count:,} {text}," for text, count in rare_counts.items() if count)
         + f" {summary.failed:,} failed"
         + "".join(f"; dropped {feature}: {count:,}" for feature, count in summary.dropped.items())
+        + "".join(
+            f"; recognized the format of {program}, and decoded values from base64: {count:,}"
+            for program, count in summary.decoded.items()
+        )
     )

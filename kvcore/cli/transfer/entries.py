@@ -25,6 +25,7 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.validation.json_errors import describe_json_error
 
 Members = dict[str, Raw]
+_Time = Annotated[datetime, Meta(tz=True)]
 
 OCTET_STREAM: Final = "application/octet-stream"
 
@@ -33,7 +34,8 @@ class ImportItem(msgspec.Struct, frozen=True, gc=False):
     """A key to be imported.
 
     `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "flags". With
-    `has_ttl`, the source has a duration, and `expires_at` was computed from it.
+    `has_ttl`, the source has a duration, and `expires_at` was computed from it. `decoded_as` names the program, such
+    as "Consul", whose format was recognized and says that the value is base64.
     """
 
     key: str
@@ -43,6 +45,7 @@ class ImportItem(msgspec.Struct, frozen=True, gc=False):
     expires_at: datetime | None = None
     dropped: tuple[str, ...] = ()
     has_ttl: bool = False
+    decoded_as: str = ""
 
 
 class NoEntryError(RequestError):
@@ -57,7 +60,7 @@ class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     value_base64: bytes | UnsetType = UNSET
     media_type: str | UnsetType = UNSET
     version: str | UnsetType = UNSET
-    expires_at: Annotated[datetime, Meta(tz=True)] | None = None
+    expires_at: _Time | None = None
 
 
 _ETCD_REVISIONS: Final = frozenset(("create_revision", "mod_revision"))
@@ -84,6 +87,15 @@ _NO_TTL: Final = -1
 """What Redis and its dump programs write for a key that does not expire."""
 _MIN_UNIX_TIME_S: Final = 10**9
 """As a duration, this is 31 years, and as a time it is in 2001. So it tells the two apart."""
+_DURATION_FORM: Final = "a number of seconds without quotes, such as 3600 for an hour"
+_FORMS: Final = {
+    "ttl": _DURATION_FORM,
+    "expiration_ttl": _DURATION_FORM,
+    "expiration": "a number of seconds since 1970 without quotes. For a date, use 'expires_at'",
+    "expires_at": (
+        "a date with a time and a time zone, such as \"2033-01-01T00:00:00Z\". For seconds since 1970, use 'expiration'"
+    ),
+}
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = json_decoder(ExportLine).decode
@@ -200,7 +212,8 @@ def _take(members: Members, name: str, type_: Any) -> Any:
     try:
         return json_decoder(type_ | None).decode(members.pop(name, b"null"))
     except msgspec.ValidationError as error:
-        raise RequestError(f"the member {name!r} is not valid: {error}") from None
+        problem = f"must be {_FORMS[name]}" if name in _FORMS else f"is not valid: {error}"
+        raise RequestError(f"the member {name!r} {problem}") from None
 
 
 def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
@@ -216,7 +229,7 @@ def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
     for name in (*_ETCD_REVISIONS, "version"):
         members.pop(name, None)
     try:
-        return ImportItem(key.decode(), value, media_type)
+        return ImportItem(key.decode(), value, media_type, decoded_as="etcd")
     except UnicodeDecodeError:
         raise RequestError("the name of a key must be UTF-8") from None
 
@@ -233,7 +246,7 @@ def _parse_consul_item(members: Members, media_type: str) -> ImportItem | None:
         return None
     if _take(members, "session", str):
         raise RequestError("the key may end with its session. Remove the member 'Session' if it should never expire")
-    return ImportItem(key, value, media_type, dropped=("flags",) if flags else ())
+    return ImportItem(key, value, media_type, dropped=("flags",) if flags else (), decoded_as="Consul")
 
 
 def _take_item(members: Members, media_type: str) -> ImportItem:
@@ -249,8 +262,9 @@ def _take_item(members: Members, media_type: str) -> ImportItem:
         known["value_base64"] = known.pop("value")
         known.setdefault("media_type", Raw(_encode(media_type)))
 
+    expires_at = _take(known, "expires_at", _Time)
     try:
-        return _line_to_item(_decode(_encode(known)))
+        return replace(_line_to_item(_decode(_encode(known))), expires_at=expires_at)
     except msgspec.ValidationError as error:
         raise RequestError(str(error)) from None
 

@@ -65,8 +65,9 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     """How many entries were read, and what happened to them.
 
     `written` includes the `unchanged` entries, whose keys had that value already. `bytes` is the size of the written
-    keys and values. `dropped` counts what kvcore cannot store, such as Consul's flags. `seconds` covers only this run.
-    The other fields include the interrupted runs before it.
+    keys and values. `dropped` counts what kvcore cannot store, such as Consul's flags. `decoded` counts the values
+    that were taken for base64, by the program whose format was recognized. `seconds` covers only this run. The other
+    fields include the interrupted runs before it.
     """
 
     read: int = 0
@@ -75,12 +76,16 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     skipped: SkipCounts = msgspec.field(default_factory=SkipCounts)
     failed: int = 0
     dropped: dict[str, int] = {}
+    decoded: dict[str, int] = {}
     bytes: int = 0
     seconds: float = 0.0
 
     def count_entry(self, item: ImportItem | Result, result: Result) -> None:
         """Count an entry of a batch with its result."""
         self.read += 1
+        if isinstance(item, ImportItem) and item.decoded_as:
+            self.decoded[item.decoded_as] = self.decoded.get(item.decoded_as, 0) + 1
+
         if result == "expired":
             self.skipped.expired += 1
         elif result == "newer":

@@ -218,3 +218,28 @@ def test_a_full_stream_of_failed_entries_gets_a_message() -> None:
     """Closing the stream fails a second time."""
     result = run([{"key": "a", "value": 1}, {"key": "b"}], "--failed", "/dev/full")
     assert "cannot write /dev/full" in result.stderr
+
+
+@pytest.mark.parametrize(("document", "program"), [(CONSUL, "Consul"), (ETCD, "etcd")])
+def test_the_summary_names_the_format_that_was_decoded(node: MemoryNode, document: object, program: str) -> None:
+    """A file of another origin can look the same, and a text such as "true" is valid base64."""
+    assert f"recognized the format of {program}, and decoded values from base64: 1" in run(document).stdout
+    assert json.loads(run(document, "--json").stdout)["summary"]["decoded"] == {program: 1}
+    assert "base64" not in run([{"key": "b", "value": "true"}]).stdout
+
+
+@pytest.mark.parametrize(
+    ("members", "advice"),
+    [
+        ({"ttl": "60"}, "'ttl' must be a number of seconds without quotes"),
+        ({"ttl": "1h"}, "3600"),
+        ({"expiration": "1999999999"}, "seconds since 1970"),
+        ({"expires_at": 1_999_999_999}, "use 'expiration'"),
+        ({"expires_at": "2033-01-01"}, '"2033-01-01T00:00:00Z"'),
+        ({"expires_at": "2033-01-01T00:00:00"}, "time zone"),
+    ],
+    ids=str,
+)
+def test_a_slip_in_a_lifetime_gets_advice(node: MemoryNode, members: dict[str, Any], advice: str) -> None:
+    """The reason shows the right form."""
+    assert advice in run([{"key": "a", "value": 1} | members]).stderr
