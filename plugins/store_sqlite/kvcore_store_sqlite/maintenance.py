@@ -99,7 +99,7 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
 
     text = f"restored {keys} keys from {file} to {path}{_TOMBSTONE_NOTE}"
     if is_archived:
-        text += f"; the old database is now {archive_path}"
+        text += f"; {_describe_archive(archive_path)}"
     document = {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}
     show(document, text, as_json=as_json)
 
@@ -157,7 +157,7 @@ def _replace_with_intact_keys(
     lost_count = f"at least {salvage.min_lost_count}" if salvage.may_have_lost_more else len(salvage.lost_keys)
     lines.append(f"{source} was damaged. Saved {salvage.keys} keys in {path}, and lost {lost_count}")
     if is_archived:
-        lines.append(f"the old database is now {archive_path}")
+        lines.append(_describe_archive(archive_path))
 
     is_complete = not (salvage.lost_keys or salvage.may_have_lost_more)
     document = {
@@ -220,3 +220,7 @@ def _get_configured_path(config: Path | None) -> Path:
         reason = "store.sqlite.path is relative to the current folder, so name the node's database with --path"
         raise SettingsError(f"the database {path.absolute()} does not exist; {reason}")
     return path
+
+
+def _describe_archive(path: Path) -> str:
+    return f"the old database is now {path} (erase-history does not reach it, so delete it when you no longer need it)"

@@ -52,7 +52,9 @@ async def test_uses_the_database_of_the_settings(path: Path, monkeypatch: pytest
     Path("kvcore.toml").write_text(f"[store.sqlite]\npath = '{path.name}'\n")
     assert str(path) in run("backup", "copy.db").stdout
     assert json.loads(run("check", "--json").stdout) == {"path": str(path), "keys": 3}
-    assert run("restore", "copy.db").exit_code == 0
+    restored = run("restore", "copy.db")
+    assert restored.exit_code == 0
+    assert "erase-history does not reach" in restored.stdout
     assert len(list(path.parent.glob("kv.db.replaced-*"))) == 1
 
 
