@@ -26,7 +26,7 @@ class Dependency(msgspec.Struct, frozen=True, kw_only=True):
             the setting that gives it up.
         inspect: Looks at the data for signs that the process cannot serve it, even if the store remembers nothing. It
             takes the store without its wrappers, and returns the message of the refusal or an empty string. It is
-            called at each start unless the dependency is given up, so it must read only a few keys.
+            called at each start, also if the dependency is given up, so it must read only a few keys.
     """
 
     name: str

@@ -46,7 +46,8 @@ _QUEUE: Final = "queue"
 _CACHE: Final = "cache"
 _WITHOUT_TOKENS: Final = (
     "this store is protected by tokens, but this node asks for none. Set auth.file, auth.tokens or auth.mode as before."
-    f' To let everybody who can connect read and write, set auth.mode = "{AUTH_NONE}"'
+    f' To let everybody who can connect read and write, set auth.mode = "{AUTH_NONE}". The store then forgets that it had'
+    " tokens, so later starts without them are no longer refused, unless it has stored tokens"
 )
 _WITHOUT_QUEUE: Final = (
     "this store is used with a queue, which may hold acknowledged writes, but this node has no durable queue. Name the"
@@ -194,7 +195,7 @@ class DependencyGuard:
             state = dependency.get_state()
             if state == "missing" and dependency.name in remembered:
                 refusals.append(dependency.refusal)
-            elif state != "given-up" and dependency.inspect is not None:
+            elif dependency.inspect is not None:
                 with suppress(DamagedStoreError):
                     refusals.append(await self._inspect(partial(dependency.inspect, remove_wrappers(self._store))))
 

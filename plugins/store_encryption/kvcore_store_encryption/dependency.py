@@ -1,10 +1,22 @@
-"""Keeps a process that lacks the encryption keys of its store from serving that store."""
+"""Keeps a process that could not read the values of its store from serving that store."""
 
 import time
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
-from kvcore.plugin import Capability, Dependency, DependencyState, KeyMetadata, KeyRange, Store, require
+from kvcore.plugin import (
+    DEPENDENCY_ROWS,
+    Capability,
+    Dependency,
+    DependencyState,
+    Entry,
+    KeyMetadata,
+    KeyRange,
+    Store,
+    UnreadableEntry,
+    require,
+)
 from kvcore_store_encryption.settings import (
     PLAINTEXT,
     SETTING,
@@ -21,7 +33,16 @@ _SAMPLE_VALUES: Final = 10
 _MAX_SAMPLE_BYTES: Final = 64 << 10
 _WITHOUT_KEYS: Final = (
     f"this store is encrypted, but this process has no encryption keys. Set {SETTING}_file as before. To turn"
-    f" encryption off, put `{PLAINTEXT}` on the first line of that file, and run `kvctl encryption rewrite`"
+    f" encryption off, put `{PLAINTEXT}` on the first line of that file, keep the keys below it, and run"
+    " `kvctl encryption rewrite`"
+)
+_ONLY_PLAINTEXT: Final = (
+    f"this store has encrypted values, but {SETTING} has only `{PLAINTEXT}`. Keep the keys below it until"
+    " `kvctl encryption rewrite` has finished. If they are lost, put a new key there, and do without those values"
+)
+_WITHOUT_PLAINTEXT: Final = (
+    "this store has values that are not encrypted, and this process would refuse to read them. If they are from before"
+    f" encryption was on, add the line `{PLAINTEXT}` to the end of {SETTING}, and run `kvctl encryption rewrite`"
 )
 
 
@@ -34,27 +55,47 @@ def build_dependency(settings: EncryptionSettings | None) -> Dependency:
         first_key_id = next(iter(parse_keys(settings.keys.reveal())))
         return "given-up" if first_key_id == PLAINTEXT else "used"
 
-    inspect = partial(_find_other_keys, settings)
+    inspect = partial(_find_unreadable_values, settings)
     return Dependency(name=WRAPPER_NAME, get_state=get_state, refusal=_WITHOUT_KEYS, inspect=inspect)
 
 
 async def _find_values(store: Store) -> str:
     """Refuse a store that has encrypted values."""
-    return _WITHOUT_KEYS if await _sample_encrypted(store) else ""
+    return _WITHOUT_KEYS if any(map(_is_encrypted, await _sample(store))) else ""
 
 
-async def _find_other_keys(settings: EncryptionSettings, store: Store) -> str:
-    """Refuse a store whose newest values all need encryption keys that this process lacks."""
+async def _find_unreadable_values(settings: EncryptionSettings, store: Store) -> str:
+    """Refuse a store whose values this process could not read with its list of keys."""
     own_ids = parse_keys(settings.keys.reveal()).keys()
-    if PLAINTEXT in own_ids:  # the way to go on after a key was lost
+    if PLAINTEXT in own_ids and len(own_ids) > 1:  # also the way to go on after a key was lost
         return ""
 
-    small = [item for item in await _sample_encrypted(store) if item.size_bytes <= _MAX_SAMPLE_BYTES]
+    sample = await _sample(store)
+    # A process repairs the rows of dependencies itself, so they need not be readable.
+    values = [item for item in sample if not item.key.startswith(DEPENDENCY_ROWS)]
+    if PLAINTEXT in own_ids:
+        return _ONLY_PLAINTEXT if any(map(_is_encrypted, values)) else ""
+    return await _find_other_keys(store, sample, own_ids) or await _find_plain_values(store, values)
+
+
+async def _find_plain_values(store: Store, values: Sequence[KeyMetadata]) -> str:
+    """Refuse a store with values that are not encrypted. Read some, because a listing shows damaged ones as plain."""
+    plain = sorted((item for item in values if not _is_encrypted(item)), key=lambda item: item.size_bytes)
+    chosen = [item for item in plain[:_SAMPLE_VALUES] if item.size_bytes <= _MAX_SAMPLE_BYTES] or plain[:1]
+    entries = await store.get([item.key for item in chosen]) if chosen else ()
+    intact = [
+        entry for entry in entries if entry and entry.value is not None and not isinstance(entry, UnreadableEntry)
+    ]
+    has_plain = not all(map(_is_encrypted, intact))
+    return _WITHOUT_PLAINTEXT if has_plain else ""
+
+
+async def _find_other_keys(store: Store, sample: Sequence[KeyMetadata], own_ids: Collection[str]) -> str:
+    """Refuse a store whose newest values all need encryption keys that this process lacks."""
+    small = [item for item in sample if _is_encrypted(item) and item.size_bytes <= _MAX_SAMPLE_BYTES]
     newest = sorted(small, key=lambda item: item.version)[-_SAMPLE_VALUES:]
     entries = await store.get([item.key for item in newest]) if newest else ()
-    stored_ids = {
-        read_key_id(entry.value) for entry in entries if entry and entry.value and _is_encrypted(entry.media_type)
-    }
+    stored_ids = {read_key_id(entry.value) for entry in entries if entry and entry.value and _is_encrypted(entry)}
     if not stored_ids or not stored_ids.isdisjoint(own_ids):
         return ""
 
@@ -65,11 +106,11 @@ async def _find_other_keys(settings: EncryptionSettings, store: Store) -> str:
     )
 
 
-async def _sample_encrypted(store: Store) -> list[KeyMetadata]:
-    """Return encrypted values from the last keys, which include kvcore's own rows, and from the first keys.
+async def _sample(store: Store) -> list[KeyMetadata]:
+    """Return the last keys, which include kvcore's own rows, and the first keys up to a page with an encrypted value.
 
-    Every start pays for this search, so it ends early in a large store. That matters only for a store of release 0.5 or
-    earlier, which has no row for its dependency, and only if most of its values are not encrypted.
+    Every start pays for this search, so it ends early in a large store. It can miss a few plain values among encrypted
+    ones, or the reverse. A read of such a value then says what is missing.
     """
     if Capability.LISTING not in store.capabilities:
         return []
@@ -79,7 +120,7 @@ async def _sample_encrypted(store: Store) -> list[KeyMetadata]:
 
     async def search(key_range: KeyRange) -> str | None:
         page = await listing.scan(key_range, _PAGE_KEYS)
-        found.update((item.key, item) for item in page.items if _is_encrypted(item.media_type))
+        found.update((item.key, item) for item in page.items)
         return page.after
 
     await search(KeyRange(reverse=True))
@@ -87,10 +128,10 @@ async def _sample_encrypted(store: Store) -> list[KeyMetadata]:
     after = None
     for _ in range(_MAX_PAGES):
         after = await search(KeyRange().after(after))
-        if after is None or found or time.monotonic() > ends_at:
+        if after is None or any(map(_is_encrypted, found.values())) or time.monotonic() > ends_at:
             break
     return list(found.values())
 
 
-def _is_encrypted(media_type: str) -> bool:
-    return media_type.startswith(f"@{WRAPPER_NAME}:")
+def _is_encrypted(value: KeyMetadata | Entry) -> bool:
+    return value.media_type.startswith(f"@{WRAPPER_NAME}:")

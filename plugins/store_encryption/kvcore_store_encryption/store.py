@@ -104,7 +104,8 @@ class EncryptedStore(StoreWrapper):
     def _check_new_keys(self, text: str) -> None:
         """Refuse a changed file that has none of the keys in use. It was probably overwritten by mistake."""
         key_ids = set(parse_keys(text))
-        if PLAINTEXT not in key_ids and key_ids.isdisjoint(self._accepted_ids):
+        replaces_lost_key = PLAINTEXT in key_ids and len(key_ids) > 1
+        if not replaces_lost_key and key_ids.isdisjoint(self._accepted_ids):
             raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
         self._accepted_ids = key_ids
 

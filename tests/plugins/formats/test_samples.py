@@ -259,7 +259,7 @@ def test_only_encrypted_values_need_the_key(release: Path, open_node: OpenNode, 
     """A node that has given up encryption reads the plain values, and never returns ciphertext as a value."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
 
-    plugins = {"store_encryption": {"keys": "plaintext"}}
+    plugins = {"store_encryption": {"keys": f"plaintext {new_key()}"}}
     with open_node(_sqlite_store(path), plugins=plugins) as url, Client(url) as client:
         assert describe_value(client.get("plain/json"))["media_type"] == "application/json"
         with pytest.raises(UnreadableValueError):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from unittest.mock import AsyncMock
 
+import apsw
 import httpx
 import pytest
 
@@ -118,3 +119,47 @@ async def test_a_store_goes_on_after_its_key_was_lost(tmp_path: Path) -> None:
 
     async with serve(tmp_path, NEW) as http:
         assert OLD_ID in (await http.get("/kv/a")).text
+
+
+async def test_plain_values_need_the_plaintext_line(tmp_path: Path) -> None:
+    """The refused start leaves no record, and the line must stay until the rewrite."""
+    async with serve(tmp_path) as http:
+        await http.put("/kv/a", content=b"plain")
+    assert "add the line `plaintext`" in await start(tmp_path, NEW)
+    assert await start(tmp_path) == ""
+
+    async with serve(tmp_path, f"{NEW} plaintext") as http:
+        await http.put("/kv/b", content=b"secret")
+    assert "add the line `plaintext`" in await start(tmp_path, NEW)
+
+    async with serve(tmp_path, f"{NEW} plaintext") as http:
+        await rewrite(http, NEW_ID)
+    assert await start(tmp_path, NEW) == ""
+
+
+async def test_a_store_without_values_needs_no_plaintext_line(tmp_path: Path) -> None:
+    """Its record is no value, in either direction."""
+    assert await start(tmp_path, f"{NEW} plaintext") == ""
+    assert await start(tmp_path, "plaintext") == ""
+    assert await start(tmp_path, NEW) == ""
+
+
+async def test_a_damaged_value_is_not_taken_for_a_plain_one(tmp_path: Path) -> None:
+    """A listing shows it without its label."""
+    async with serve(tmp_path, NEW) as http:
+        await http.put("/kv/a", content=b"secret")
+    with closing(apsw.Connection(str(tmp_path / "kvcore.db"))) as connection:
+        connection.execute("UPDATE kvcore_entries SET media_type = 'text/plain'")
+    assert await start(tmp_path, NEW) == ""
+
+
+async def test_plaintext_alone_needs_a_rewritten_store(tmp_path: Path) -> None:
+    """Both refusals say that the keys must stay."""
+    async with serve(tmp_path, OLD) as http:
+        await http.put("/kv/a", content=b"secret")
+    assert "keep the keys below it" in await start(tmp_path)
+    assert "Keep the keys below it" in await start(tmp_path, "plaintext")
+
+    async with serve(tmp_path, f"plaintext {OLD}") as http:
+        await rewrite(http, "plaintext")
+    assert await start(tmp_path, "plaintext") == ""

@@ -107,7 +107,7 @@ def test_no_value_is_in_the_files_of_postgresql(database: Database) -> None:
     assert search(tables, rewritten) == set()
 
 
-@pytest.mark.parametrize("keys", [f"{NEW} plaintext", "plaintext"], ids=["other", "none"])
+@pytest.mark.parametrize("keys", [f"{NEW} plaintext", f"plaintext {NEW}"], ids=["other", "none"])
 def test_a_lost_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, keys: str) -> None:
     """Only requests that need such a value fail. All is back with the right key, also what was written meanwhile."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}

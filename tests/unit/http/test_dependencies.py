@@ -98,6 +98,7 @@ async def test_a_store_remembers_a_token_file(
     refusal = await start({})
     assert "auth.file" in refusal
     assert 'auth.mode = "none"' in refusal
+    assert "forgets that it had tokens" in refusal
 
     assert await start(tokens) == ""
     assert await start({"auth.mode": "none"}) == ""
