@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -40,6 +41,14 @@ if TYPE_CHECKING:
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""
+_TOKEN: Final = re.compile(r"kvc_[\w-]{30}|eyJ[\w-]+\.eyJ")
+"""Finds a token of kvcore, or a JSON Web Token."""
+_TOKEN_SLIPS: Final = {
+    "the comment": r"(^|\s)#",
+    "the word Bearer, and anything before it": r"(?i)\bbearer\s",
+    "the name of the variable, and the = after it": r"^(export\s+)?\w*TOKEN\s*=",
+    "the quotes": r"""^["'].*["']$""",
+}
 
 
 def _file_option(text: str, variable: str | None = None) -> Any:
@@ -92,6 +101,10 @@ class Connection:
         try:
             text = decode_text(read_small_file(self.token_file))
         except OSError as error:
+            if _TOKEN.search(str(self.token_file)):
+                raise SettingsError(
+                    f"--token-file needs the path of a file, not the token itself. Or put the token in {TOKEN_VARIABLE}"
+                ) from None
             raise SettingsError(f"cannot read the token file {self.token_file}: {error.strerror}") from None
         except UnicodeError as error:
             raise SettingsError(f"the token file {self.token_file}, {error}") from None
@@ -105,8 +118,11 @@ class Connection:
         words = text.split()
         if not words:
             raise SettingsError(f"the token file {self.token_file} is empty")
-        if len(words) > 1 or not words[0].isascii():
-            raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else")
+
+        slip = next((name for name, pattern in _TOKEN_SLIPS.items() if re.search(pattern, text.strip())), None)
+        if slip or len(words) > 1 or not words[0].isascii():
+            advice = f": remove {slip}" if slip else ""
+            raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else{advice}")
         return words[0]
 
     def load_tls(self, url: str) -> TlsContext | None:

@@ -1,5 +1,6 @@
 """Checks that need more than one setting, or more than a type."""
 
+import logging
 import re
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
@@ -11,6 +12,8 @@ from kvcore.config._resolved import ResolvedSettings
 from kvcore.config.settings import NO_CACHE, NO_QUEUE, ORIGIN_RULE, Settings, is_origin
 from kvcore.errors import SettingsError
 from kvcore.registry import PluginRegistry
+
+logger = logging.getLogger(__name__)
 
 _HOST: Final = re.compile(r"[^\s:/\[\],]+|([0-9a-f]*:){2,}[0-9a-f.]*(%\S+)?", re.IGNORECASE)
 """A name, or an address of IPv4 or IPv6."""
@@ -58,6 +61,16 @@ def check_cors_origins(resolved: ResolvedSettings) -> None:
         if not is_origin(text):
             source = resolved.sources.get("http.cors_origins", "default")
             raise SettingsError(f"http.cors_origins: entry {number} {ORIGIN_RULE} (from {source})")
+
+
+def warn_of_patterns(resolved: ResolvedSettings) -> None:
+    """Warn of a prefix that was probably meant as a pattern."""
+    for prefix in resolved.settings.history.prefixes:
+        if "*" in prefix:
+            logger.warning(
+                "history.prefixes: a prefix is not a pattern, so %r keeps versions only of keys with a literal *",
+                prefix,
+            )
 
 
 def check_conflicts(plugins: PluginRegistry, resolved: ResolvedSettings) -> None:

@@ -52,11 +52,13 @@ def build_token_authenticator(
     auth = resolved.settings.auth
     uses_tokens = auth.mode == AUTH_TOKENS or (auth.mode is None and not is_open_by_default(resolved))
     if uses_tokens:
-        if auth.file is not None and not Path(auth.file).exists():
-            source = resolved.sources["auth.file"]
-            raise SettingsError(
-                f"auth.file = {auth.file!r} ({source}): the file does not exist; create it with `kvctl token create`"
-            )
+        if auth.file is not None:
+            setting = f"auth.file = {auth.file!r} ({resolved.sources.get('auth.file', 'default')})"
+            if Path(auth.file).is_dir():
+                problem = "this is a folder" if auth.file else "the path is empty"
+                raise SettingsError(f"{setting}: {problem}; name the token file")
+            if not Path(auth.file).exists():
+                raise SettingsError(f"{setting}: the file does not exist; create it with `kvctl token create`")
         return TokenAuthenticator(auth.tokens, auth.file, on_error=on_error)
 
     # A setting such as `open_metrics = false` asks for a token. Without tokens, it would silently protect nothing.

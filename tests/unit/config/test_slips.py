@@ -9,6 +9,7 @@ from kvcore.errors import SettingsError
 from kvcore.node.auth.tokens import parse_tokens
 from kvcore.registry import load_plugins
 from kvcore.system.secret import Secret
+from kvcore.wire.tokens import new_token
 from tests.support.kvctl import kvctl
 
 TOKEN = f'[[tokens]]\nname = "shop"\nsha256 = "{"ab" * 32}"\nscopes = ["read"]\n'
@@ -120,7 +121,15 @@ def test_another_kind_of_file_is_refused(arguments: str, content: bytes | None, 
 
 @pytest.mark.parametrize(
     ("content", "cause"),
-    [("\n", "is empty"), ("# shop\nkv_secret", "nothing else"), ("Bearer kv_secret", "nothing else")],
+    [
+        ("\n", "is empty"),
+        ("kv_secret kv_secret", "nothing else"),
+        ("# shop\nkv_secret", "the comment"),
+        ("Bearer kv_secret", "the word Bearer"),
+        ('"kv_secret"', "the quotes"),
+        ("KVCORE_TOKEN=kv_secret", "the name of the variable"),
+        ("export KVCORE_TOKEN='kv_secret'", "the name of the variable"),
+    ],
 )
 def test_a_file_without_just_a_token_is_named(content: str, cause: str) -> None:
     """A command that has failed leaves an empty file after `>`."""
@@ -188,3 +197,27 @@ def test_the_doctor_notices_that_no_node_can_create_the_database(path: str) -> N
 
     assert result.exit_code == 1
     assert "no node can use it" in result.stdout
+
+
+@pytest.mark.parametrize("token", [new_token(), "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhZGEifQ.c2ln"], ids=["own", "jwt"])
+def test_a_token_in_place_of_its_file_is_not_repeated(token: str) -> None:
+    """The message may end up in the log of a job."""
+    message = kvctl("whoami", "--token-file", token).stderr
+
+    assert "not the token itself" in message
+    assert token[-20:] not in message
+
+
+def test_a_pattern_in_the_prefixes_of_the_history_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """No version of config/a would be kept."""
+    resolve_file('history.prefixes = ["config/*", "flags/"]')
+
+    (message,) = caplog.messages
+    assert "history.prefixes: a prefix is not a pattern, so 'config/*'" in message
+
+
+@pytest.mark.parametrize("path", ["", "."])
+def test_a_token_file_that_is_a_folder_names_its_setting(path: str) -> None:
+    """An empty path is the current folder."""
+    Path("kvcore.toml").write_text(f'auth.file = "{path}"')
+    assert f"auth.file = '{path}'" in kvctl("config", "check").stderr
