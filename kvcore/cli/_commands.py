@@ -56,8 +56,11 @@ class NumberCommand(TyperCommand):
     """A command whose argument can be a negative number, as in `kvctl increment stock -5`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Take a negative number for an argument. A mistyped option is then refused as one argument too many."""
-        ctx.ignore_unknown_options = any(map(_NEGATIVE_NUMBER.fullmatch, args))
+        """Take a negative number for an argument."""
+        # The parser takes -5 for an unknown option. So let it look for mistyped options in a line without such signs.
+        unsigned = [text.removeprefix("-") if _NEGATIVE_NUMBER.fullmatch(text) else text for text in args]
+        self.make_parser(ctx).parse_args(list(unsigned))
+        ctx.ignore_unknown_options = unsigned != args
 
         # In `kvctl put key "$value"`, the value may be -h. The script must not get exit code 0 without a write.
         given, _, _ = self.make_parser(ctx).parse_args(list(args))
@@ -67,6 +70,13 @@ class NumberCommand(TyperCommand):
             typer.echo(ctx.get_help(), err=True)
             print_message("nothing was written, because -h asks for help. If -h is a key or a value, put -- before it")
             raise typer.Exit(ExitCode.USAGE)
+
+        # In `kvctl increment $key -1`, the variable may be empty.
+        key = given.get("key")
+        after_options = args[args.index("--") :] if "--" in args else []
+        is_lone = self.name == "increment" and not isinstance(given.get("by"), str)
+        if is_lone and isinstance(key, str) and _NEGATIVE_NUMBER.fullmatch(key) and key not in after_options:
+            ctx.fail(f"the key is missing before the amount {key}. If {key} is the key, put -- before it")
 
         return super().parse_args(ctx, args)
 

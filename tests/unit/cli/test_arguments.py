@@ -117,6 +117,7 @@ def test_a_duration_is_sent_in_seconds(node: FakeNode, line: str, text: str, sec
         ("watch --prefix a/", "watch a/"),
         ("set k -1.5e3 --ttl 5", "put --ttl 5 -- k -1.5e3"),
         ("increment k -5", "increment -- k -5"),
+        ("increment --minimum -9 -- -5", "increment -5 1 --minimum -9"),
         ("get k --url node:1", "get k --url http://node:1"),
     ],
 )
@@ -133,6 +134,8 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "list a/ --prefix b/",
         "set k -5 --jsn",
         "set k -h",
+        "increment -1 --minimum 0",
+        "increment -1 --",
         "del k -p 6379",
         "del k -ahunter2",
         "del --prefix --yes",
@@ -225,3 +228,8 @@ def test_an_export_of_no_keys_says_so(node: FakeNode, prefix: str, exit_code: in
 def test_a_duration_may_have_spaces() -> None:
     """The console takes the same texts."""
     assert parse_duration("1 h 30 m") == 5400
+
+
+def test_a_mistyped_option_after_a_negative_number_gets_a_suggestion(node: FakeNode) -> None:
+    """It gets the same as after a positive number."""
+    assert "--minimum" in kvctl("increment", "s", "-1", "--min", "0").stderr
