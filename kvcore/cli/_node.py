@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvcore.cli._config import build_plugin_commands
+from kvcore.cli._database_folder import check_folder
 from kvcore.cli._output import ExitCode
 from kvcore.cli.settings import (
     CacheUrl,
@@ -71,7 +71,7 @@ def serve(
         with _configure_logging(resolved, plugins):
             from kvcore.http.server.run import run_node
 
-            _check_folder(resolved, plugins, has_config_option=config is not None)
+            check_folder(resolved, plugins, has_config_option=config is not None)
             run_node(resolved, plugins)
 
 
@@ -122,34 +122,6 @@ def _handle_early_signals() -> Iterator[None]:
     # Nothing is open yet, so exit at once. During the import of a plugin, an exception would look like its crash.
     with signal_handler("SIGTERM", lambda _: os._exit(0)), signal_handler("SIGHUP", lambda _: None):
         yield
-
-
-def _check_folder(resolved: ResolvedSettings, plugins: PluginRegistry, *, has_config_option: bool) -> None:
-    """Raise SettingsError if the store would create an empty database because the current folder is the wrong one.
-
-    This concerns a store that only one node can use, and that has the setting `path`, such as SQLite.
-    """
-    from kvcore.backends.capabilities import Capability
-
-    name = resolved.settings.store.backend
-    setting = getattr(resolved.backends["store"], "path", None)
-    is_shared = Capability.SHARED in plugins.choose("store", name).capabilities
-    if is_shared or not isinstance(setting, str) or resolved.file is None:
-        return
-
-    path = Path(setting)
-    config_folder = resolved.file.parent.resolve()
-    if path.is_absolute() or os.path.lexists(path) or config_folder == Path.cwd():
-        return
-
-    # The image and the units of systemd name a file in /etc with KVCORE_CONFIG, and choose the current folder for the
-    # data. So with that variable, only a database beside the file shows that the folder is wrong.
-    if has_config_option or os.path.lexists(config_folder / path):
-        raise SettingsError(
-            f"the database {path.absolute()} does not exist, and the configuration file is in another folder. A relative"
-            f" path begins in the current folder, so start the node in its usual folder, or set store.{name}.path to an"
-            " absolute path"
-        )
 
 
 def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:

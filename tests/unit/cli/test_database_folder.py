@@ -46,6 +46,12 @@ def test_a_relative_path_with_a_configuration_elsewhere(
     if not is_option:
         monkeypatch.setenv("KVCORE_CONFIG", str(config))
 
-    result = kvctl("serve", *(["--config", str(config)] if is_option else []))
+    options = ["--config", str(config)] if is_option else []
+    result = kvctl("serve", *options)
     assert bool(started) is serves, result.stderr
     assert ("absolute path" in result.stderr) is not serves
+    assert ("For a new node" in result.stderr) is not serves
+
+    check = kvctl("config", "check", *options)
+    assert check.exit_code == 0
+    assert ("For a new node" in check.stderr) is not serves
