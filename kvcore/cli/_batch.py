@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -156,11 +157,14 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
         except ValueGoneError as error:
             # This was a retry of a transaction that has succeeded. Only some values of its results are gone.
             results = error.results
-        except ConditionFailedError as error:
-            for failure in error.operations:
+        except KvcoreError as error:
+            for failure in error.operations if isinstance(error, ConditionFailedError) else ():
                 state = _describe_failure(operations[failure.index], failure.version)
                 print_message(f"line {records[failure.index].number}: the key {failure.key!r} {state}")
-            raise
+
+            # The node counts operations from 0, but the user has a file with lines.
+            message = re.sub(r"^operation (\d+):", lambda match: f"line {records[int(match[1])].number}:", str(error))
+            raise error.with_message(message) from error.__cause__
 
     for operation, result in zip(operations, results, strict=True):
         show(_result_to_dict(operation, result), "", as_json=True)

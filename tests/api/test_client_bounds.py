@@ -56,6 +56,7 @@ def test_kvctl_batch_has_bounds(embedded: NodeProcess, key: str) -> None:
     order = kvctl(*command, "--atomic", stdin=b"\n".join(lines[:2]))
     assert order.exit_code == 4, order.output
     assert f"line 2: the key {key!r} would be outside its bounds" in order.stderr
+    assert "operation 1" not in order.stderr
     assert json.loads(kvctl(*command, stdin=lines[0]).stdout)["value"] == 1
     assert "above the maximum 1" in json.loads(kvctl(*command, stdin=lines[0]).stdout)["error"]
     assert "minimum needs increment" in kvctl(*command, stdin=lines[2]).stderr
