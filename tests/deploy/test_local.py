@@ -176,7 +176,7 @@ def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
         client.put("stored", 1, ack="stored")
         os.kill(int(re.findall(r"worker-1 +\S+ +(\d+)", output)[0]), signal.SIGKILL)
         client.put("queued", 2)
-        assert [item.key for item in client.keys("")] == ["stored"]
+        wait_until(lambda: client.admin.queue().channels["writes"].waiting == 1, timeout_s=60, what="the write waits")
 
         temporary_folder = Path(re.findall(r"settings +(.+)", output)[0]).parents[1]
         assert list_public_files(temporary_folder) == []
