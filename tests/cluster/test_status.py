@@ -29,7 +29,7 @@ _TIMEOUT_S: Final = 60.0
 REQUESTS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
     "cached read": ("GET", "/kv/status/cached", {}),
     "read": ("GET", "/kv/status/uncached", {"Cache-Control": "no-cache"}),
-    "listing": ("GET", "/keys?prefix=status/", {}),
+    "listing": ("GET", "/keys?prefix=status/c", {}),  # without the plain write, which the listing would have to store
     "plain write": ("PUT", "/kv/status/plain", {}),
     "conditional write": ("PUT", "/kv/status/conditional", {"If-Match": "*"}),
     "deletion by prefix": ("DELETE", "/keys?prefix=status/nothing/", {}),
