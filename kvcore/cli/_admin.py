@@ -121,7 +121,8 @@ def _format_hit_rate(hits: int, misses: int, rate: float) -> str:
 def clear_cache(connection: Connection, yes: Yes = False, as_json: AsJson = False) -> None:
     """Clear the cache of all nodes that share it.
 
-    No data is lost, but reads go to the store until the cache is full again. The token needs the scope admin.
+    Reads go to the store until the cache is full again. No data is lost, and queued writes stay in the cache until
+    they are stored. The token needs the scope admin.
     """
     confirm(f"Clear the cache of {connection.url}? Reads will go to the store until it is full again.", yes=yes)
     with connection.open() as client:
