@@ -67,15 +67,20 @@ class UnackedMessage:
         self.body = delivered.body
         self.mutations: list[Mutation] = []
         self.remaining = 0
+        self.problem = ""  # why the message cannot be read
 
         self._channel = delivered.channel
         self._tag = cast("int", delivered.delivery_tag)  # only a returned message has none
 
     def unpack(self) -> None:
-        """Replace the body with its mutations. Raises `DecodeError` if this release does not support the format."""
-        self.mutations = unpack(self.body)
-        self.remaining = len(self.mutations)
-        self.body = b""  # do not keep the content in memory twice
+        """Replace the body with its mutations, or set `problem` if this release does not support the format."""
+        try:
+            self.mutations = unpack(self.body)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            self.problem = str(error)
+        else:
+            self.remaining = len(self.mutations)
+            self.body = b""  # do not keep the content in memory twice
 
     async def ack(self, *, multiple: bool = False) -> None:
         """Acknowledge this message and, if `multiple`, all earlier messages of its channel."""
@@ -144,8 +149,7 @@ class RabbitConsumer:
         self.unacked: dict[UnackedMessage, int] = {}
         """The messages that were received and not acknowledged, oldest first.
 
-        Each maps to the time of its oldest write in Unix milliseconds. Until a message is unpacked, the time at which
-        it was received is used instead.
+        Each maps to the time of its oldest write in Unix milliseconds or, if it has none, to the time of its receipt.
         """
 
         self._connection = connection
@@ -249,7 +253,7 @@ class RabbitConsumer:
         while True:
             self.check()
             while self._received:
-                await self._unpack(self._received.popleft())
+                await self._make_ready(self._received.popleft())
             if self._ready:
                 return self._take_delivery()
 
@@ -271,28 +275,23 @@ class RabbitConsumer:
 
     async def _on_message(self, delivered: DeliveredMessage) -> None:
         message = UnackedMessage(delivered)
-        self.unacked[message] = time.time_ns() // 1_000_000
+        # Unpack at once, even if the worker is busy, because nodes that wait for the workers rely on the writes' time.
+        message.unpack()
+        self.unacked[message] = oldest_write_ms(message.mutations) or time.time_ns() // 1_000_000
         self._received.append(message)
         self._changed.set()
 
-    async def _unpack(self, message: UnackedMessage) -> None:
-        """Unpack a message, and make its mutations ready for the next delivery.
-
-        A message that cannot be read becomes a dead letter.
-        """
-        try:
-            message.unpack()
-        except msgspec.DecodeError as error:
-            logger.warning("a message in %s becomes a dead letter: %s", self._queue, error)
-            await self.publisher.dead_letter(
-                [(get_message_id(message.properties), message.body, f"the message cannot be read: {error}")]
-            )
-        else:
-            # Replace the time of receipt with the time of the message's oldest write, if it has one.
-            self.unacked[message] = oldest_write_ms(message.mutations) or self.unacked[message]
+    async def _make_ready(self, message: UnackedMessage) -> None:
+        """Add the mutations of a message to the next delivery. A message that cannot be read becomes a dead letter."""
+        if message.mutations:
             self._ready.extend((message, position) for position in range(len(message.mutations)))
-            if message.mutations:
-                return
+            return
+
+        if message.problem:
+            logger.warning("a message in %s becomes a dead letter: %s", self._queue, message.problem)
+            await self.publisher.dead_letter(
+                [(get_message_id(message.properties), message.body, f"the message cannot be read: {message.problem}")]
+            )
 
         # The message is unreadable or empty, so no delivery will acknowledge it.
         await self.acknowledge([message])

@@ -211,6 +211,18 @@ async def test_knows_the_oldest_unacked_write(settings: RabbitSettings) -> None:
         await eventually(is_known, what="the time of the unacked write")
 
 
+async def test_knows_the_time_of_a_write_that_a_busy_worker_has_not_taken(settings: RabbitSettings) -> None:
+    """With the time of receipt instead, a node that waits for the workers would take the write for a later one."""
+    async with connected_queue(settings) as queue, queue.consume("writes", 1):
+        await queue.publish("writes", [Mutation("key", Entry(version_at(2000)))])
+
+        async def is_held() -> bool:
+            return (await queue.stats()).unacked == {"writes": 1, "refreshes": 0}
+
+        await eventually(is_held, what="the receipt of the write")
+        assert (await queue.stats()).oldest_unacked_ms == 2000
+
+
 async def test_held_writes_are_unknown_until_the_counter_has_started(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
