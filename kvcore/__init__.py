@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.5.4"
+__version__ = "0.6.0"
 __all__ = ("__version__",)

@@ -255,6 +255,18 @@ def test_refuses_the_sqlite_database_without_its_protection(release: Path, open_
     _check_refusals(release, open_node, _sqlite_store(_unpack(release / "sqlite.db.gz", tmp_path)))
 
 
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.6.0") :], indirect=True)
+def test_the_sqlite_database_remembers_its_queue(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
+    """Only the row of the dependency shows that a queue may still have acknowledged writes."""
+    store = _sqlite_store(_unpack(release / "sqlite.db.gz", tmp_path))
+
+    with (
+        pytest.raises(SettingsError, match="used with a queue"),
+        open_node(store, plugins=_encryption(release), queue={}),
+    ):
+        pass
+
+
 def test_only_encrypted_values_need_the_key(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
     """A node that has given up encryption reads the plain values, and never returns ciphertext as a value."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
