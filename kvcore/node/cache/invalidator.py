@@ -49,15 +49,18 @@ from typing import Final, NamedTuple
 from kvcore.backends.cache import Cache, RefreshRequest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, just_above, version_stamp
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
+from kvcore.node.cache.pins import CachePins
 from kvcore.node.changes.log import ChangeLogReader, Position, ReadLimits
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +163,13 @@ class Invalidator:
     """
 
     def __init__(
-        self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], store_probe: StoreProbe, metrics: Metrics
+        self,
+        settings: CacheSettings,
+        cache: Tier[Cache],
+        store: Tier[Store],
+        store_probe: StoreProbe,
+        metrics: Metrics,
+        pins: CachePins | None = None,
     ) -> None:
         self._max_staleness_s = settings.max_staleness_s
         self._interval_s = round_interval_s(settings)
@@ -180,6 +189,10 @@ class Invalidator:
             "save_checkpoint", backend.save_checkpoint, deadline_s=BACKGROUND_DEADLINE_S
         )
         self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S)
+        self._pins = pins
+        self._read_versions = store.guarded(
+            "versions", store.backend.versions, results_for="all", deadline_s=PAGE_DEADLINE_S
+        )
 
         self._turn = _Turn(patience_s=min(_PATIENCE_S, settings.max_staleness_s / 4))
         self._step_limits = _STEP_LIMITS
@@ -438,8 +451,18 @@ class Invalidator:
 
     async def _clear_cache(self, reason: str) -> None:
         await self._clear()
+        if self._pins is not None:
+            await self._refresh_pins(self._pins)
         self._metrics.clears.inc()
         logger.info("cleared the cache, because %s", reason)
+
+    async def _refresh_pins(self, pins: CachePins) -> None:
+        """End the pins that the store has reached or passed, because clearing keeps even those."""
+        key_range = KeyRange()
+        while keys := list((await pins.read_page(key_range)).entries):
+            versions = dict(zip(keys, await self._read_versions(keys), strict=True))
+            await self._refresh_keys(versions, purge_horizon=ZERO)  # an older write of an existing key still counts
+            key_range = key_range.after(keys[-1])
 
 
 def _split_into_calls(requests: list[RefreshRequest]) -> list[list[RefreshRequest]]:

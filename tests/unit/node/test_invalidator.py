@@ -146,6 +146,26 @@ async def test_the_cache_is_cleared_if_the_log_does_not_have_its_checkpoint(even
     assert cluster.cache.faults.calls["clear"] == 1
 
 
+@pytest.mark.parametrize("is_purged", [False, True])
+async def test_a_cleared_cache_keeps_only_the_pins_that_the_store_lacks(is_purged: bool) -> None:
+    """The cache has missed that a worker stored a write, and that its key was deleted afterwards."""
+    store = ChangeLogStore()
+    cluster = await make_cached_cluster(store)
+    for key in ("key", "other"):
+        await cluster.service.put(key, b"accepted")
+
+    deleted = version_at(loop_ms() + 1)
+    if is_purged:
+        del store.entries["key"]
+        store.purge_horizon = deleted
+    else:
+        store.entries["key"] = Entry(deleted)
+    store.epoch += 1
+    await asyncio.sleep(1)
+
+    assert [await read(cluster.service, key) for key in ("key", "other")] == [(None, "miss"), (b"accepted", "hit")]
+
+
 @pytest.mark.parametrize("fault", ["before", "after", "hang"])
 async def test_old_values_do_not_return_with_the_cache(fault: Fault) -> None:
     """The node that wrote reads what is new at once, and the others soon."""
