@@ -50,7 +50,7 @@ class EncryptedStore(StoreWrapper):
         self._secret = settings.keys
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
-        self._accepted_ids = set(self._keys)
+        self._accepted_ids = list(self._keys)
         self._secret.check_changes(self._check_new_keys)
         self._log_keys()
 
@@ -103,9 +103,13 @@ class EncryptedStore(StoreWrapper):
 
     def _check_new_keys(self, text: str) -> None:
         """Refuse a changed file that has none of the keys in use. It was probably overwritten by mistake."""
-        key_ids = set(parse_keys(text))
+        key_ids = list(parse_keys(text))
+        in_use = set(self._accepted_ids)
+        if self._accepted_ids[0] != PLAINTEXT:  # new values are encrypted, so that word alone must not be enough
+            in_use.discard(PLAINTEXT)
+
         replaces_lost_key = PLAINTEXT in key_ids and len(key_ids) > 1
-        if not replaces_lost_key and key_ids.isdisjoint(self._accepted_ids):
+        if not replaces_lost_key and in_use.isdisjoint(key_ids):
             raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
         self._accepted_ids = key_ids
 

@@ -137,6 +137,20 @@ def test_a_file_of_keys_can_be_replaced(tmp_path: Path) -> None:
         assert store.describe() == encrypted(MemoryStore(), NEW, OLD).describe()
 
 
+@pytest.mark.parametrize("is_off", [False, True])
+def test_only_the_last_step_of_turning_encryption_off_may_drop_all_keys(tmp_path: Path, is_off: bool) -> None:
+    """A store that is being encrypted lists `plaintext` too."""
+    (file := tmp_path / "keys").write_text(f"plaintext\n{OLD}" if is_off else f"{OLD}\nplaintext")
+    resolved = resolve_mapping(load_plugins(), {"plugins": {"store_encryption": {"keys_file": str(file)}}})
+    store = load_plugins().wrap_store(MemoryStore(), resolved)
+    before = store.describe()
+
+    file.write_text("plaintext")
+    reload_all()
+
+    assert store.describe() == ("plaintext" if is_off else before)
+
+
 async def test_a_node_does_not_start_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
     """The message names the extra."""
     monkeypatch.delitem(sys.modules, "kvcore_store_encryption.store")
