@@ -256,6 +256,8 @@ def replay(
         lines.append(f"replayed {count}, skipped {len(skipped)}")
         show({"replayed": count, "skipped": skipped}, "\n".join(lines), as_json=as_json)
         print_message("the skipped writes are still dead letters: discard them, or replay them with --force")
+        if select_all:
+            print_message("repeat this command afterwards, because skipped writes can hide newer dead letters")
 
     _exit_if_missing(ids, count + len(skipped))
     if skipped:

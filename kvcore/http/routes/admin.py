@@ -216,7 +216,9 @@ class DeadLetterController(AdminController):
         """
         restore = partial(service.restore, caller=grant.name)
         with audit_log(grant, "replay dead letters") as audit:
-            result = await administration.replay(data.ids, restore, caller=grant.name, force=data.force)
+            result = await administration.replay(
+                data.ids, restore, service.backlog, caller=grant.name, force=data.force
+            )
             audit.result = f"{result.replayed} of {len(data.ids)}"
         return Data(result)
 

@@ -20,6 +20,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.admin import MAX_DEAD_LETTERS, Replayed
 
@@ -131,7 +132,9 @@ class Administration:
         """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
         return next((letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id == id), None)
 
-    async def replay(self, ids: Sequence[str], restore: Restore, *, caller: str = "", force: bool = False) -> Replayed:
+    async def replay(
+        self, ids: Sequence[str], restore: Restore, backlog: Backlog, *, caller: str = "", force: bool = False
+    ) -> Replayed:
         """Write those of the first `MAX_DEAD_LETTERS` dead letters again that have one of the ids.
 
         Without `force`, skip the dead letters that could bring back a deleted key.
@@ -145,12 +148,12 @@ class Administration:
         wanted = set(ids)
         letters = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
 
-        skipped = [] if force else await find_deleted(self._store, filter_puts(letters))
+        skipped = [] if force else await find_deleted(self._store, backlog, filter_puts(letters))
         skipped_ids = {letter.id for letter in skipped}
         letters = [letter for letter in letters if letter.id not in skipped_ids]
         self._check_letters(letters, caller)
 
-        stored = await store_puts(restore, filter_puts(letters))
+        stored = await store_puts(restore, letters)
         # The queue gets the deletes, the older puts of a key, and the refused puts, which become dead letters again.
         others = sorted({letter.id for letter in letters}.difference(stored))
         with outcome_unknown_if(bool(stored)):

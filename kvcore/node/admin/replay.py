@@ -18,6 +18,7 @@ from kvcore.model import ZERO, Entry, Mutation, evaluate_mutation, version_stamp
 from kvcore.node.clock import now_ms
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
+from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.requests import RestoreStatus
 from kvcore.wire.admin import SkippedLetter, SkipReason
 
@@ -31,12 +32,13 @@ def filter_puts(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
     return [letter for letter in letters if letter.mutation.entry.is_live(now) and not letter.mutation.is_probe]
 
 
-async def find_deleted(store: Tier[Store], puts: Sequence[DeadLetter]) -> list[SkippedLetter]:
+async def find_deleted(store: Tier[Store], backlog: Backlog, puts: Sequence[DeadLetter]) -> list[SkippedLetter]:
     """Return the puts that a replay must skip. May raise `UnavailableError`."""
     keys = sorted({letter.mutation.key for letter in puts})
     if not keys:
         return []
 
+    await backlog.store_keys(keys)
     snapshots: list[Snapshot] = []
 
     def decide(snapshot: Snapshot) -> Commit:
@@ -65,17 +67,18 @@ def _find_reason(put: Mutation, snapshot: Snapshot) -> SkipReason | None:
     return "deleted" if result.stopped_by == "prefix_fence" else "too-old"
 
 
-async def store_puts(restore: Restore, puts: Sequence[DeadLetter]) -> list[str]:
-    """Store the newest put of each key. Return the ids of those that the store has not refused.
+async def store_puts(restore: Restore, letters: Sequence[DeadLetter]) -> list[str]:
+    """Store the newest letter of each key if it is a put. Return the ids of those that the store has not refused.
 
     Raises:
         UnavailableError: the store does not respond. Some puts may have been stored.
     """
-    newest = {letter.mutation.key: letter for letter in sorted(puts, key=lambda letter: letter.mutation.version)}
-    results = await restore({key: letter.mutation.entry for key, letter in newest.items()})
+    newest = {letter.mutation.key: letter for letter in sorted(letters, key=lambda letter: letter.mutation.version)}
+    puts = filter_puts(list(newest.values()))
+    results = await restore({letter.mutation.key: letter.mutation.entry for letter in puts})
 
     stored = []
-    for letter, result in zip(newest.values(), results, strict=True):
+    for letter, result in zip(puts, results, strict=True):
         if isinstance(result, UnavailableError) and not isinstance(result, BackendError):
             raise result.after(may_have_applied=True)
         if not isinstance(result, KvcoreError):

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -122,8 +123,8 @@ async def test_a_replay_skips_a_put_that_is_older_than_the_remembered_deletes(ap
     assert await api.values() == {"kept": b"7"}
 
 
-async def test_a_deletion_covers_a_replay_while_the_workers_stand_still(api: Api) -> None:
-    """The replayed put does not wait in the queue, where it would pass the deletion's fence."""
+@asynccontextmanager
+async def pause_workers(api: Api) -> AsyncIterator[None]:
     workers_go_on = asyncio.Event()
     apply_or_requeue = Worker._apply_or_requeue
 
@@ -132,10 +133,35 @@ async def test_a_deletion_covers_a_replay_while_the_workers_stand_still(api: Api
         return await apply_or_requeue(*arguments)
 
     with patch.object(Worker, "_apply_or_requeue", wait_and_apply):
+        try:
+            yield
+        finally:
+            workers_go_on.set()
+        await api.node.administration.lag_s()
+
+
+async def test_a_deletion_covers_a_replay_while_the_workers_stand_still(api: Api) -> None:
+    """The replayed put does not wait in the queue, where it would pass the deletion's fence."""
+    async with pause_workers(api):
         await api.send("POST", "/admin/dead-letters/replay", ids=[add_letter(api, "u/a")])
         await api.delete("u/")
-        workers_go_on.set()
-        await api.node.administration.lag_s()
+    assert await api.values() == {}
+
+
+async def test_a_replay_sees_a_delete_that_is_still_queued(api: Api) -> None:
+    ids = [add_letter(api, "u/a")]
+    async with pause_workers(api):
+        await api.service.write([Write("u/a")], ack="accepted")
+        response = await api.send("POST", "/admin/dead-letters/replay", ids=ids)
+
+    assert [letter["reason"] for letter in response.json()["data"].get("skipped", [])] == ["deleted"]
+
+
+async def test_a_replay_does_not_show_a_put_that_it_also_deletes(api: Api) -> None:
+    ids = [add_letter(api, "u/a"), add_letter(api, "u/a", None)]
+    async with pause_workers(api):
+        await api.send("POST", "/admin/dead-letters/replay", ids=ids)
+        assert await api.values() == {}
     assert await api.values() == {}
 
 

@@ -141,7 +141,7 @@ async def test_unsupported_operations_are_refused() -> None:
         for call in (
             admin.dead_letters(1),
             admin.dead_letter("1"),
-            admin.replay([], restore_nothing),
+            admin.replay([], restore_nothing, backlog=None),
             admin.discard([]),
         ):
             with pytest.raises(UnsupportedError):
@@ -173,7 +173,7 @@ async def test_a_dead_letter_is_found_among_the_first_thousand() -> None:
         ("queue_stats", (), "not-applied"),
         ("lag_s", (), "not-applied"),
         ("dead_letters", (1,), "not-applied"),
-        ("replay", (["0"], restore_nothing), "not-applied"),  # it lists the dead letters first
+        ("replay", (["0"], restore_nothing, None), "not-applied"),  # it lists the dead letters first
         ("discard", (["0"],), "unknown"),
     ],
 )
