@@ -129,6 +129,8 @@ class ItemWriter:
             try:
                 results: Sequence[object] = self._client.transaction(puts)
             except ConditionFailedError as error:
+                if not error.operations:
+                    raise
                 for failure in error.operations:
                     outcomes[failure.key] = ConditionFailedError("the key exists", version=failure.version)
                 continue

@@ -24,9 +24,10 @@ from kvcore.cli.transfer.reader import Source
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.cli.transfer.writer import ItemWriter
 from kvcore.client import Limits
-from kvcore.errors import ForbiddenError, RequestError, SettingsError, UnavailableError
+from kvcore.errors import ConditionFailedError, ForbiddenError, RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
 from kvcore.system.page_size import PageSize
+from tests.support.fake_node import problem
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -372,6 +373,14 @@ def test_requests_start_small_and_follow_the_speed_of_the_node(
         assert ItemWriter(client, keep_versions=False)(items) == ["written"] * len(items)
 
     assert max(sizes) == pytest.approx(largest_kib << 10, rel=0.05)
+
+
+def test_a_failed_condition_without_its_key_ends_the_import() -> None:
+    """A proxy may have shortened the response. Sending the transaction again would never end."""
+    responses = [problem(412, "condition-failed")]
+
+    with make_client(lambda request: responses.pop()) as client, pytest.raises(ConditionFailedError):
+        ItemWriter(client)([ImportItem("k", b"1", JSON)])
 
 
 def test_the_first_transaction_has_few_keys(node: MemoryNode) -> None:
