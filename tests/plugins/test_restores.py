@@ -166,3 +166,29 @@ def test_compose_switches_the_database(tmp_path: Path, has_old_database: bool) -
         assert result.returncode == 0, result.stderr
         assert "could not" not in result.stdout
         assert server.execute("SELECT datname FROM pg_database WHERE datname ~ 'kvcore|replaced'") == "kvcore"
+
+
+SWITCH_SCRIPT = """
+set -euf
+. "$1/deploy/compose/production/backup.sh"
+database=postgres
+in_postgres() { "$@"; }
+switch_to_backup
+"""
+
+
+@pytest.mark.slow
+def test_a_repeated_restore_of_compose_keeps_the_replaced_database() -> None:
+    """Only that database knows which tokens were revoked. The first restore has failed after its switch."""
+    with required(PostgresServer) as server:
+        variables = server._environment(server.primary)
+        variables["PATH"] = f"{Path(find_postgres_executable('psql')).parent}:{os.environ['PATH']}"
+        server.execute("COMMENT ON DATABASE kvcore IS 'current'")
+
+        for backup in ("first", "second"):
+            server.execute("CREATE DATABASE kvcore_restored")
+            server.execute(f"COMMENT ON DATABASE kvcore_restored IS '{backup}'")
+            subprocess.run(["sh", "-c", SWITCH_SCRIPT, "sh", Path(__file__).parents[2]], env=variables, check=True)
+
+        query = "SELECT datname, shobj_description(oid, 'pg_database') FROM pg_database ORDER BY 1"
+        assert {"kvcore|second", "replaced|current"} <= set(server.execute(query).splitlines())

@@ -87,6 +87,22 @@ restore_secrets() {
     fi
 }
 
+# `kvctl store accept` takes the stored tokens from the database `replaced`. If that exists already, an earlier restore has failed
+# halfway, and `kvcore` is only a backup with outdated tokens. `kvcore` may also be missing.
+switch_to_backup() {
+    case $database in
+    postgres)
+        if as_superuser -At -c 'SELECT datname FROM pg_database' | grep -qx replaced; then
+            as_superuser -c 'DROP DATABASE IF EXISTS kvcore WITH (FORCE)' || return
+        fi
+        as_superuser --output=/dev/null -c "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'kvcore'" \
+            -c "DO 'BEGIN ALTER DATABASE kvcore RENAME TO replaced; EXCEPTION WHEN invalid_catalog_name THEN END';
+                ALTER DATABASE kvcore_restored RENAME TO kvcore"
+        ;;
+    cockroach) in_cockroach use_backup ;;
+    esac
+}
+
 # The backup is loaded next to the database. So the service keeps running meanwhile, and a broken backup changes nothing.
 restore() {
     say "loading the backup"
@@ -107,16 +123,7 @@ restore() {
     running=$(containers "$processes")
     # shellcheck disable=SC2086 # a list of words
     [ -z "$running" ] || quietly docker stop $running
-    # `kvctl store accept` takes the stored tokens from the database `replaced`. The old database may be missing.
-    case $database in
-    postgres)
-        as_superuser -c 'DROP DATABASE IF EXISTS replaced WITH (FORCE)' --output=/dev/null \
-            -c "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'kvcore'" \
-            -c "DO 'BEGIN ALTER DATABASE kvcore RENAME TO replaced; EXCEPTION WHEN invalid_catalog_name THEN END';
-                ALTER DATABASE kvcore_restored RENAME TO kvcore"
-        ;;
-    cockroach) in_cockroach use_backup ;;
-    esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
+    switch_to_backup || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
     record_database
     restore_secrets
     run_job migrate
@@ -124,5 +131,5 @@ restore() {
     case $database in
     postgres) as_superuser -c 'DROP DATABASE IF EXISTS replaced WITH (FORCE)' ;;
     cockroach) in_cockroach drop_replaced ;;
-    esac || say "could not remove the old database, whose name is now replaced"
+    esac || say "could not remove the old database, whose name is now replaced. Drop it, or the next restore takes its tokens"
 }

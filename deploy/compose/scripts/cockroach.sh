@@ -62,9 +62,15 @@ load_backup() {
         --execute 'GRANT ALL ON TABLE kvcore_restored.public.* TO kvcore'
 }
 
+# See switch_to_backup in production/backup.sh.
 use_backup() {
-    drop_replaced
-    cockroach sql --execute 'ALTER DATABASE kvcore RENAME TO replaced' --execute 'ALTER DATABASE kvcore_restored RENAME TO kvcore'
+    names=$(cockroach sql --format=csv --execute 'SHOW DATABASES')
+    if echo "$names" | grep -q '^replaced,'; then
+        cockroach sql --execute 'DROP DATABASE IF EXISTS kvcore CASCADE'
+    elif echo "$names" | grep -q '^kvcore,'; then
+        cockroach sql --execute 'ALTER DATABASE kvcore RENAME TO replaced'
+    fi
+    cockroach sql --execute 'ALTER DATABASE kvcore_restored RENAME TO kvcore'
 }
 
 drop_replaced() {
