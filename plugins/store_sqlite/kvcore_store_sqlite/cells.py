@@ -18,6 +18,12 @@ PAGE_BYTES: Final = 4096
 """SQLite's default, which kvcore never changes. The size in the header is not used, because it may be damaged."""
 POINTER_BYTES: Final = 4
 """The size of a page number."""
+FILE_HEADER_BYTES: Final = 100
+FREELIST_OFFSET: Final = 32
+"""Where the header of the file has the first page of the list of free pages, and their count."""
+WAL_HEADER_BYTES: Final = 32
+FRAME_HEADER_BYTES: Final = 24
+FRAME_BYTES: Final = FRAME_HEADER_BYTES + PAGE_BYTES
 _INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = _PAGE_TYPES = (2, 5, 10, 13)
 _MAX_TABLE_PAYLOAD: Final = PAGE_BYTES - 35
 _MAX_INDEX_PAYLOAD: Final = (PAGE_BYTES - 12) * 64 // 255 - 23

@@ -19,11 +19,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, TreePage, read_pointer
+from kvcore_store_sqlite.cells import FREELIST_OFFSET, PAGE_BYTES, POINTER_BYTES, TreePage, read_pointer
 from kvcore_store_sqlite.census import count_stray_values, take_census
 from kvcore_store_sqlite.pages import INITIAL_PAGES, Pages
 
-_FREELIST_OFFSET: Final = 32
 _FULL_TRUNK: Final = PAGE_BYTES // POINTER_BYTES - 8
 """How many pages a full trunk lists. SQLite changes only the first trunk, and puts a new trunk before it when it is
 full, so all other trunks are full. See `freePage2` and `allocateBtreePage` in SQLite's btree.c."""
@@ -31,7 +30,7 @@ full, so all other trunks are full. See `freePage2` and `allocateBtreePage` in S
 
 def read_freelist(pages: Pages) -> set[int] | None:
     """Return the free pages of a file that has its header, or None if the freelist is damaged."""
-    first_trunk, expected_count = struct.unpack_from(">II", pages.read(1), _FREELIST_OFFSET)
+    first_trunk, expected_count = struct.unpack_from(">II", pages.read(1), FREELIST_OFFSET)
     free = _follow_trunks(pages, first_trunk)
     return free if free is not None and len(free) == expected_count else None
 

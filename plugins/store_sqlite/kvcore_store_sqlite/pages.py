@@ -13,17 +13,24 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final, NamedTuple
 
-from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, Cell, TreePage, parse_columns, read_pointer
+from kvcore_store_sqlite.cells import (
+    FILE_HEADER_BYTES,
+    FRAME_BYTES,
+    FRAME_HEADER_BYTES,
+    PAGE_BYTES,
+    POINTER_BYTES,
+    WAL_HEADER_BYTES,
+    Cell,
+    TreePage,
+    parse_columns,
+    read_pointer,
+)
 from kvcore_store_sqlite.schema import APPLICATION_ID
 
 INITIAL_PAGES: Final = range(2, 22)
 """The first migration fills these pages with 18 roots and 2 pages of the schema, so they are never free."""
-_FILE_HEADER_BYTES: Final = 100
 _PAGE_COUNT_OFFSET: Final = 28
 _APPLICATION_ID_OFFSET: Final = 68
-_WAL_HEADER_BYTES: Final = 32
-_FRAME_HEADER_BYTES: Final = 24
-_FRAME_BYTES: Final = _FRAME_HEADER_BYTES + PAGE_BYTES
 
 
 class Record(NamedTuple):
@@ -124,7 +131,7 @@ class Pages:
         return tree_pages - overflow_pages
 
     def _read_tree_page(self, number: int) -> TreePage:
-        return TreePage(self.read(number), _FILE_HEADER_BYTES if number == 1 else 0)
+        return TreePage(self.read(number), FILE_HEADER_BYTES if number == 1 else 0)
 
     def _read_schema(self) -> dict[bytes, int]:
         """Return the root page of each table and index."""
@@ -175,17 +182,17 @@ def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
 
     As in SQLite, the WAL ends at the first frame with a wrong checksum, which a crash may have left half written.
     """
-    header = wal.read(_WAL_HEADER_BYTES).ljust(_WAL_HEADER_BYTES, b"\0")
+    header = wal.read(WAL_HEADER_BYTES).ljust(WAL_HEADER_BYTES, b"\0")
     is_big_endian = header[3] & 1  # the last bit of the magic number
     word_format = ">II" if is_big_endian else "<II"
     salt = header[16:24]
     first, second = struct.unpack_from(">II", header, 24)  # the two halves of a checksum, which each frame continues
 
     committed, pending = {}, {}
-    while len(frame := wal.read(_FRAME_BYTES)) == _FRAME_BYTES:
+    while len(frame := wal.read(FRAME_BYTES)) == FRAME_BYTES:
         number_and_size = frame[:8]
-        salt_and_checksum = frame[8:_FRAME_HEADER_BYTES]
-        page = frame[_FRAME_HEADER_BYTES:]
+        salt_and_checksum = frame[8:FRAME_HEADER_BYTES]
+        page = frame[FRAME_HEADER_BYTES:]
 
         for even, odd in struct.iter_unpack(word_format, number_and_size + page):
             first = (first + even + second) & 0xFFFFFFFF

@@ -16,13 +16,18 @@ from typing import Final
 
 import apsw
 
-from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, TreePage, read_pointer
+from kvcore_store_sqlite.cells import (
+    FILE_HEADER_BYTES,
+    FRAME_BYTES,
+    FREELIST_OFFSET,
+    PAGE_BYTES,
+    POINTER_BYTES,
+    WAL_HEADER_BYTES,
+    TreePage,
+    read_pointer,
+)
 
 STEP_PAGES: Final = 1024
-_FILE_HEADER_BYTES: Final = 100
-_WAL_HEADER_BYTES: Final = 32
-_FRAME_BYTES: Final = 24 + PAGE_BYTES
-_FREELIST_OFFSET: Final = 32
 _OVERFLOW_BYTES: Final = PAGE_BYTES - POINTER_BYTES
 _MAX_PAGES: Final = 1 << 25
 """An overflow page begins with a page number. Up to 128 GiB, its first byte is below every type of b-tree page."""
@@ -34,7 +39,7 @@ _Range = tuple[int, int, int]
 def list_written_pages(wal: Path) -> set[int]:
     """Return the numbers of the pages in a write-ahead log."""
     with wal.open("rb") as file:
-        offsets = range(_WAL_HEADER_BYTES, wal.stat().st_size, _FRAME_BYTES)
+        offsets = range(WAL_HEADER_BYTES, wal.stat().st_size, FRAME_BYTES)
         return {read_pointer(os.pread(file.fileno(), POINTER_BYTES, offset)) for offset in offsets}
 
 
@@ -82,7 +87,7 @@ def _find_free_pages(file: int, numbers: Set[int], written: Set[int], page_count
 
     A *trunk* page begins with a list of other free pages. Freeing a page writes only its trunk.
     """
-    trunk, remaining = struct.unpack_from(">II", _read(file, 1), _FREELIST_OFFSET)
+    trunk, remaining = struct.unpack_from(">II", _read(file, 1), FREELIST_OFFSET)
     free: dict[int, _Range] = {}
     while 1 < trunk <= page_count and remaining > 0:
         page = _read(file, trunk)
@@ -108,7 +113,7 @@ def _find_free_pages(file: int, numbers: Set[int], written: Set[int], page_count
 
 def _find_unused(file: int, number: int, page: bytes) -> Iterator[_Range]:
     """Yield the unused parts of a b-tree page and of its overflow pages. Any other page has none."""
-    tree = TreePage(page, _FILE_HEADER_BYTES if number == 1 else 0)
+    tree = TreePage(page, FILE_HEADER_BYTES if number == 1 else 0)
     for start, end in tree.find_free_space():
         yield number, start, end
 

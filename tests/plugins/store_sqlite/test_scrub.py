@@ -14,6 +14,7 @@ from kvcore.errors import DamagedStoreError, UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_sqlite import scrub
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
 
 SIZES = [8, 100, 250, 300, 1500, 4100, 4300, 9000, 70_000]
@@ -115,3 +116,13 @@ def test_an_erasure_clears_the_files_of_a_running_node(path: Path) -> None:
 
         client.admin.erase_history(prefix="users/1/")
         assert find_marks(path) == {9}
+
+
+def test_an_erasure_does_not_write_into_pages_of_another_size(path: Path) -> None:
+    """Another program has changed the size."""
+    DatabaseFile(path).close()
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("PRAGMA journal_mode = DELETE; PRAGMA page_size = 8192; VACUUM").fetchall()
+
+    with closing(DatabaseFile(path)) as database, pytest.raises(OSError, match="pages of 4096 bytes"):
+        database.scrub(1)
