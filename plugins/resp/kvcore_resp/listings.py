@@ -127,16 +127,19 @@ async def _list_page(
 
 
 async def _match(page: ScanPage, prefix: str, pattern: Pattern, caller: RespCaller) -> list[bytes]:
-    names = []
+    names = [item.key.removeprefix(prefix).encode() for item in page.items]
+    if pattern.is_prefix:
+        return names
+
+    matching = []
     pause_at = time.monotonic() + _MAX_MATCHING_S
-    for item in page.items:
-        name = item.key.removeprefix(prefix).encode()
+    for name in names:
         if pattern.matches(name):
-            names.append(name)
+            matching.append(name)
         if time.monotonic() > pause_at:
             await _let_others_run(caller)  # a long pattern can take milliseconds for each long key
             pause_at = time.monotonic() + _MAX_MATCHING_S
-    return names
+    return matching
 
 
 async def _let_others_run(caller: RespCaller) -> None:

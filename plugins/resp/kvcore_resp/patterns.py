@@ -20,6 +20,7 @@ class Pattern:
 
     Attributes:
         prefix: What all matching names begin with, so that a listing can skip the other keys.
+        is_prefix: Every name that begins with `prefix` matches, as for `user:*`.
     """
 
     def __init__(self, pattern: bytes) -> None:
@@ -28,6 +29,7 @@ class Pattern:
 
         start = _ESCAPE.sub(rb"\1", _LITERAL_START.findall(pattern)[0])
         self.prefix = re.split("[\0\ufffd]", start.decode(errors="replace"))[0]  # as far as a key could have it
+        self.is_prefix = pattern == self.prefix.encode() + b"*"
 
         sections = _split(pattern)
         self._fullmatch = re.compile(_translate(sections), re.DOTALL).fullmatch

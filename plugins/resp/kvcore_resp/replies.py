@@ -114,7 +114,10 @@ def encode(reply: Reply, protocol: int) -> bytes:
     if isinstance(reply, dict):
         header = b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply)
         return header + b"".join(encode(item, protocol) for pair in reply.items() for item in pair)
-    return b"".join([b"*%d\r\n" % len(reply), *(encode(item, protocol) for item in reply)])
+
+    # Most long arrays hold plain strings, and a call for each would take twice as long.
+    items = [b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol) for item in reply]
+    return b"".join([b"*%d\r\n" % len(reply), *items])
 
 
 def reply_bytes(reply: Reply) -> int:
