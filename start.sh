@@ -30,8 +30,8 @@ for argument in "$@"; do
         cat <<'END'
 Usage: ./start.sh [OPTIONS]     run a node on SQLite at 127.0.0.1:8000
        ./start.sh local         download Redis, RabbitMQ, PostgreSQL and NGINX, and run the production stack
-                                [--data FOLDER] [--port 8080] [--resp-port PORT] [--nodes 3] [--workers 2]
-                                [--set SETTING=VALUE]
+                                [--data FOLDER | --temporary] [--port 8080] [--resp-port PORT]
+                                [--nodes 3] [--workers 2] [--set SETTING=VALUE]
        ./start.sh production    start the production stack in Docker
 
 The first start installs kvcore into .venv, which takes about a minute.

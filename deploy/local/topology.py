@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -142,12 +143,15 @@ class Topology(ServerGroup):
         """Do nothing, because the start has waited for each group of servers."""
 
     def stop(self) -> None:
-        """Stop all processes. If the data is kept, the workers, the database and RabbitMQ shut down gracefully."""
+        """Stop all processes. If the data is kept, kvcore, the database and RabbitMQ shut down gracefully."""
         try:
             if self._keeps_data:
                 self._on_progress("\nStopping")
-                for process in (self.proxy.process, *self.service.nodes):
-                    process.kill()  # they keep no state
+                self.proxy.process.kill()
+                # The next start would report a killed node as gone. Each node drains for seconds, so use threads.
+                with ThreadPoolExecutor() as threads:
+                    for node in self.service.nodes:
+                        threads.submit(node.stop)
                 for group in (self.service, self.database, self.rabbit):
                     group.stop()
         finally:

@@ -191,6 +191,8 @@ def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
     ):
         assert read_cache_limits(output) == ["50mb", "7"]
         wait_until(lambda: len(list(client.keys(""))) == 2, timeout_s=60, what="both keys are stored")
+        nodes = [node for node in client.admin.cluster().processes if node.role == "node" and node.status != "stopped"]
+        assert len(nodes) == len(re.findall(r"node-\d +\S+ +\d+", output))
 
         assert f"redis://127.0.0.1:{resp_port}/0" in output
         redis_command(resp_port, "SET", "visits", "41")
