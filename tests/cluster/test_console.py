@@ -109,7 +109,7 @@ def test_no_screen_has_a_password_or_a_token(topology: Topology, is_valid: bool)
         "auth.tokens": json.dumps([{"name": "ops", "sha256": digest, "scopes": ["read", "write", "admin"]}]),
     }
     signs = {
-        "keys": "no keys yet",
+        "keys": "no keys yet" if is_valid else "ACCESS_REFUSED",  # neither tier can say which writes are queued
         "deletions": "no recent deletions",
         "status": "Circuit breaker",
         "tokens": "From the configuration",
