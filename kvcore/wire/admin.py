@@ -69,18 +69,6 @@ class Plugin(msgspec.Struct, frozen=True):
     hooks: list[str]
 
 
-class BrokenPlugin(msgspec.Struct, frozen=True):
-    """A plugin that keeps nodes and workers from starting, and why."""
-
-    name: str
-    distribution: str
-    reason: str
-
-    def __str__(self) -> str:
-        """Return the line for logs and error messages."""
-        return f"the plugin {self.name!r} ({self.distribution}) is broken: {self.reason}"
-
-
 class Plugins(msgspec.Struct, frozen=True):
     """The installed plugins. A node with a broken plugin does not start."""
 
