@@ -220,8 +220,8 @@ class Listing(Protocol):
 class PrefixFences(Protocol):
     """The capability FENCES of a store. A node with a queue needs it to delete by prefix.
 
-    A deletion by prefix lists the keys to delete, and so misses a key whose first write is still queued. A *prefix
-    fence* keeps such a write from creating its key afterwards. "The three lower bounds of versions" has an example.
+    A deletion by prefix lists the keys to delete, and so misses a key whose first write is still being accepted. A
+    *prefix fence* keeps such a write from creating its key afterwards: see "The three lower bounds of versions".
     """
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:

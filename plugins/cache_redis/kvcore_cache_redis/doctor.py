@@ -194,7 +194,7 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
     # INFO has this field only if `min-replicas-to-write` is in effect. `info` is empty if INFO is forbidden.
     if settings.sentinels and info and "min_slaves_good_slaves" not in info:
         remedy = "set `min-replicas-to-write 1` and `min-replicas-max-lag 10`"
-        examination.add("warning", "it accepts writes while no replica gets them", "min-replicas-to-write 0", remedy)
+        examination.add("warning", "it would accept writes without any replica", "min-replicas-to-write 0", remedy)
 
 
 async def _check_replica(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:
