@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -172,8 +173,10 @@ def _exit_when_stdout_closes() -> None:
         poll = select.poll()
         poll.register(sys.stdout, 0)  # errors and hang-ups are reported even with an empty mask
         [(_, events)] = poll.poll()
-        if events & (select.POLLERR | select.POLLHUP):
+        # A signal that arrives just before the main thread waits for the node does not end that wait, so repeat it.
+        while events & (select.POLLERR | select.POLLHUP):
             os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(0.5)
 
 
 def _exit(*_: object) -> None:
