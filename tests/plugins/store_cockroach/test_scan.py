@@ -40,13 +40,13 @@ async def test_a_listing_continues_after_its_time_limit(store: PgwireStore, monk
     assert keys == [f"{n:04}" for n in range(100, 1000, 100)]
 
 
-async def count_work(store: PgwireStore, connection: Connection) -> tuple[int, int]:
+async def count_work(store: PgwireStore, connection: Connection, listings=list_in_every_way) -> tuple[int, int]:
     """Return the rows and the pages that the listings read on a connection."""
     async with connection.transaction():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(store._database, "run", connection.run)
             ((rows, pages),) = await (await connection.execute(WORK)).fetchall()
-            await list_in_every_way(store)
+            await listings(store)
             ((later_rows, later_pages),) = await (await connection.execute(WORK)).fetchall()
     return int(later_rows - rows), int(later_pages - pages)
 
@@ -93,7 +93,7 @@ async def test_a_vacuum_soon_removes_deleted_keys_from_the_index(test_db: Cockro
 async def test_the_cost_of_folders_does_not_depend_on_their_keys(
     store: PgwireStore, test_db: CockroachSettings
 ) -> None:
-    """Listing 100 folders over a million keys takes at most three times as long as over a thousand."""
+    """Listing 100 folders over a million keys needs at most three times the work of a thousand."""
 
     async def load(per_folder: int) -> None:
         async with await connect(test_db, test_db.hosts[0]) as connection:
@@ -110,4 +110,10 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(
                 {"count": per_folder, "version": OLD},
             )
 
-    await assert_folder_cost_is_constant(store, load)
+    async def count_rows(listing) -> int:
+        async with await connect(test_db, test_db.hosts[0]) as connection:
+            await count_work(store, connection, listing)  # makes the plans
+            rows, _ = await count_work(store, connection, listing)
+        return rows
+
+    await assert_folder_cost_is_constant(load, count_rows)

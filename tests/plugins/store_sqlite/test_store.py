@@ -475,7 +475,7 @@ async def test_stopping_saves_all_data_if_the_log_was_removed(path: Path, store:
 
 @pytest.mark.slow
 async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteStore, database: DatabaseFile) -> None:
-    """Listing 100 folders over a million keys takes at most three times as long as over a thousand."""
+    """Listing 100 folders over a million keys needs at most three times the work of a thousand."""
 
     async def load(per_folder: int) -> None:
         database.writer.execute(
@@ -487,7 +487,14 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteSt
             (per_folder, version(1)),
         )
 
-    await assert_folder_cost_is_constant(store, load)
+    async def count_steps(listing) -> int:
+        steps = []
+        database.reader.set_progress_handler(lambda: bool(steps.append(1)), 1)  # True would interrupt the statement
+        await listing(store)
+        database.reader.set_progress_handler(None)
+        return len(steps)
+
+    await assert_folder_cost_is_constant(load, count_steps)
 
 
 @pytest.mark.parametrize("limit", ["_IDLE_S", "_MAX_WAL_AGE_S"])
