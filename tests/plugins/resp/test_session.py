@@ -296,11 +296,11 @@ async def test_a_long_listing_lets_others_run_and_ends_with_its_client(
     pause = AsyncMock()
     monkeypatch.setattr("kvcore_resp.listings.asyncio", SimpleNamespace(sleep=pause))
 
-    assert await client("DBSIZE") == ":3"
+    assert await client("KEYS [b]") == "*1 $1 b"
     assert pause.await_args_list == [((0,),)] * pauses
 
     client.state.requester.is_gone = True
-    assert "the listing was stopped" in await client("DBSIZE")
+    assert "the listing was stopped" in await client("KEYS [b]")
 
 
 async def test_flushdb_admits_the_pages_that_it_has_deleted(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
