@@ -176,7 +176,7 @@ def _exit_when_stdout_closes() -> None:
         # A signal that arrives just before the main thread waits for the node does not end that wait, so repeat it.
         while events & (select.POLLERR | select.POLLHUP):
             os.kill(os.getpid(), signal.SIGTERM)
-            time.sleep(0.5)
+            time.sleep(0.5)  # the main thread does not say whether it has seen the signal
 
 
 def _exit(*_: object) -> None:
