@@ -284,11 +284,11 @@ class KvcoreCache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete keys."""
-        self._begin_call().delete_many([self._build_key(key, version) for key in keys])
+        self._begin_call().delete_many([self._build_key(key, version) for key in keys], ack="stored")
 
     def clear(self) -> None:
         """Delete the keys that have the `KEY_PREFIX` of this cache, in all versions."""
-        self._client.delete_prefix(self._prefix, undo=False)
+        self._client.delete_prefix(self._prefix, undo=False, ack="stored")
 
     # BaseCache runs most methods in a thread. But it builds these from single reads and writes, which is slow, has no
     # common deadline, and is not atomic for `aincr`.

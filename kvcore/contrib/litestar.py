@@ -131,12 +131,13 @@ class KvcoreStore(NamespacedStore):
         return value.data
 
     async def delete(self, key: str) -> None:
-        """Delete a key, if it exists."""
-        await self._get_client().delete(self._build_key(key))
+        """Delete a key, if it exists. Return when kvcore has stored the delete."""
+        # A cache loss could hide a logout that is only in the queue.
+        await self._get_client().delete(self._build_key(key), ack="stored")
 
     async def delete_all(self) -> None:
-        """Delete the keys of this namespace and its children."""
-        await self._get_client().delete_prefix(f"{self.namespace}/", undo=False)
+        """Delete the keys of this namespace and its children. Return when kvcore has stored the deletes."""
+        await self._get_client().delete_prefix(f"{self.namespace}/", undo=False, ack="stored")
 
     async def exists(self, key: str) -> bool:
         """Return True if a key exists."""

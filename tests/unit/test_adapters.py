@@ -70,7 +70,7 @@ async def record(node: FakeNode, adapter: object, call: Call) -> set[str]:
         ("touch", ["k", 0], "POST /batch atomic=true op=delete if_match=*"),
         ("incr", ["k", 5], "PATCH /kv increment=5 if-match=*"),
         ("delete", ["k"], "POST /batch atomic=true op=delete if_match=*"),
-        ("delete_many", [["k"]], "POST /batch op=delete"),
+        ("delete_many", [["k"]], "POST /batch op=delete ack=stored"),
     ],
 )
 async def test_the_django_cache(node: FakeNode, method: str, arguments: list[object], words: str) -> None:
@@ -79,6 +79,11 @@ async def test_the_django_cache(node: FakeNode, method: str, arguments: list[obj
     for name in (method, f"a{method}"):
         sent = await record(node, cache, methodcaller(name, *arguments, version=2))
         assert sent == {"key=django/shop/shop:2:k", *words.split()}
+
+
+async def test_clearing_the_django_cache_waits_for_the_store(node: FakeNode) -> None:
+    """A cache loss could hide deletes that are only in the queue."""
+    assert "ack=stored" in await record(node, KvcoreCache("http://node", {}), methodcaller("clear"))
 
 
 def test_django_deletes_the_version_that_was_too_large(node: FakeNode) -> None:
@@ -141,12 +146,13 @@ def test_django_never_adopts_an_unknown_session_key(node: FakeNode, session: Ses
         (lambda store: store.set("k", "v", 0), "PUT /raw key=app/child/k"),
         (lambda store: store.set("k", "v", timedelta(milliseconds=10)), "PUT /raw key=app/child/k ttl=1"),
         (lambda store: store.set("k", "v", timedelta(days=1, seconds=1)), "PUT /raw key=app/child/k ttl=86401"),
-        (lambda store: store.set("k", "v", -1), "DELETE /kv key=app/child/k"),
-        (lambda store: store.delete_all(), "DELETE /keys prefix=app/child/ undo=false limit=1000"),
+        (lambda store: store.set("k", "v", -1), "DELETE /kv key=app/child/k ack=stored"),
+        (lambda store: store.delete("k"), "DELETE /kv key=app/child/k ack=stored"),
+        (lambda store: store.delete_all(), "DELETE /keys prefix=app/child/ undo=false ack=stored limit=1000"),
     ],
 )
 async def test_the_litestar_store(node: FakeNode, call: Call, words: str) -> None:
-    """A duration is rounded up to whole seconds."""
+    """A duration is rounded up to whole seconds. A delete waits for the store, because it may be a logout."""
     store = litestar.KvcoreStore("http://node", namespace="app")
     async with store:
         assert await record(node, store.with_namespace("child"), call) == set(words.split())
