@@ -63,6 +63,9 @@ def test_an_older_export_brings_back_only_the_missing_key(node: Endpoint, key: s
         ({"value": 1}, {"value_base64": "MQ=="}, 4),
         ({"value": 1}, {"value": 1, "ttl": 600}, 4),
         ({"value": 1, "ttl": 600}, {"value": 1}, 4),
+        ({"value": 1, "ttl": 500}, {"value": 1, "ttl": 600}, 0),
+        ({"value": 1, "ttl": 600}, {"value": 1, "ttl": 86_400}, 4),
+        ({"value": 1, "ttl": 86_400}, {"value": 1, "ttl": 600}, 4),
     ],
 )
 def test_an_equal_value_counts_as_done(

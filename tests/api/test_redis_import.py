@@ -209,6 +209,52 @@ def test_keys_that_fail_are_named(source: Any, target: Target) -> None:
         assert source.info()["total_net_output_bytes"] < 2 * MIB
 
 
+@pytest.fixture
+def _needs_field_ttls(source: Any) -> None:
+    if tuple(map(int, source.info()["redis_version"].split(".")[:2])) < (7, 4):
+        pytest.skip("the fields of a hash have a TTL only from Redis 7.4 on")
+
+
+@pytest.mark.usefixtures("_needs_field_ttls")
+def test_a_hash_fails_if_a_field_has_a_ttl(source: Any, target: Target) -> None:
+    """The field would live for ever. A dry run names the key too, and other hashes arrive."""
+    for name in ("user", "plain"):
+        source.hset(name, mapping={"name": "Ada", "code": 1234})
+    source.hexpire("user", 600, "code")
+
+    for options, imported in ((["--dry-run"], []), ([], ["plain"])):
+        (line,) = target.run(source, *options, code=1).stderr.splitlines()
+        assert re.search("'user'.*'code'.*HPERSIST", line)
+        assert list(target.read()) == imported
+
+
+@pytest.mark.usefixtures("_needs_field_ttls")
+def test_a_field_that_expires_between_the_steps_is_left_out(
+    source: Any, target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The import has read its value, but can no longer read its TTL."""
+    source.hset("user", mapping={"name": "Ada", "code": 1234})
+    source.hexpire("user", 600, "code")
+    after_command(monkeypatch, "HGETALL", lambda: source.hexpire("user", 0, "code"))
+    target.run(source)
+    assert target.read()["user"].json() == {"name": "Ada"}
+
+
+@pytest.mark.usefixtures("_needs_field_ttls")
+def test_hashes_need_the_ttls_of_fields_only_if_the_server_has_them(
+    source: Any, target: Target, tmp_path: Path
+) -> None:
+    """A user who may not ask is refused. A server that lacks the command has no such TTLs."""
+    source.execute_command("ACL", "SETUSER", "reader", "reset", "on", f">{PASSWORD}", "~*", "+@read", "-httl")
+    source.hset("user", "name", "Ada")
+    assert "+@read" in target.run(f"redis://reader:{PASSWORD}@{source.address}", code=1).stderr
+
+    with running_redis(tmp_path, "--rename-command", "HTTL", "") as old:
+        old.hset("user", "name", "Ada")
+        target.run(old)
+    assert list(target.read()) == ["user"]
+
+
 def test_a_pattern_and_a_database_select_keys(source: Any, target: Target) -> None:
     """The matches are spread over several pages, and the import mentions the other databases."""
     source.mset(dict.fromkeys(range(3000), 1))

@@ -1,7 +1,8 @@
 """Reading the strings and hashes of a live Redis or Valkey.
 
 Each page of SCAN takes three steps: the types of its keys, their sizes, and then the values with their expiry times.
-The sizes divide the last step into groups, so that neither kvctl nor Redis must buffer a thousand large values.
+The sizes divide the last step into groups, so that neither kvctl nor Redis must buffer a thousand large values. Hashes
+take a fourth step, which reads the TTLs of their fields.
 
 The reader needs no transaction and no script, so it works on a replica and for a user with only `+@read`. In return, a
 key can vanish or change its type between two steps. Source for the replies: https://redis.io/docs/latest/commands/.
@@ -26,10 +27,12 @@ from kvcore.wire.validation.entries import check_expiry, detect_media_type
 _PAGE_KEYS: Final = 1000
 _MAX_GROUP_BYTES: Final = 2 << 20
 _MAX_READS: Final = 3
-"""How often a key is read if its type keeps changing."""
+"""How often a key is read if it keeps changing between two steps."""
 _READ_COMMANDS: Final = {b"string": "GET", b"hash": "HGETALL"}
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
+"""The replies for the TTL of a key, and for that of a field."""
+_UNKNOWN_COMMAND: Final = re.compile("(unknown|unsupported) command|not supported", re.IGNORECASE)
 _MAX_MASTER_SILENCE_S: Final = 15
 """By default a master pings every 10 s. A replica calls a silent link "up" for 60 s (redis.conf, `repl-timeout`)."""
 
@@ -54,6 +57,7 @@ class RedisReader:
         self._imported_types = {b"string"} if raw else set(_READ_COMMANDS)
         self._max_value_bytes = max_value_bytes
         self._expiry_command = ""
+        self._has_field_ttls = True  # from Redis 7.4 and Valkey 9 on
         self.skipped_types: Counter[str] = Counter()
 
     def check_server(self) -> list[str]:
@@ -84,10 +88,6 @@ class RedisReader:
             )
         if hello_fields.get(b"role") == b"replica" or info_fields.get("role") == "slave":
             warnings += _check_replica(info_fields)
-        if not self._raw and re.search(
-            r"(subexpiry|keys_with_volatile_items)=[1-9]", info_fields.get(database, "")
-        ):  # Redis 7.4, Valkey 9
-            warnings.append("some fields of hashes have their own TTL. In kvcore, they last as long as their key")
         return warnings
 
     def count_keys(self) -> int | None:
@@ -111,7 +111,7 @@ class RedisReader:
     def _read_keys(self, names: list[bytes], reads: int) -> Iterator[Batch[bytes]]:
         """Yield these keys in batches of limited size, and last a batch of those that are gone, forbidden or too large.
 
-        `reads` is the number of this attempt. A key is read again if its type changes between two commands.
+        `reads` is the number of this attempt. A key is read again if it changes its type or loses a field meanwhile.
         """
         types, unread = self._read_types(names)
 
@@ -188,7 +188,7 @@ class RedisReader:
         return size
 
     def _read_values(self, types: dict[bytes, bytes], reads: int) -> Iterator[Batch[bytes]]:
-        """Yield a batch with the keys in `types`. Keys whose type has changed are read again, in later batches."""
+        """Yield a batch with the keys in `types`. Keys that have changed meanwhile are read again, in later batches."""
         if not self._expiry_command:  # only Redis 7 and later tell the exact time
             is_old = isinstance(self._redis.call("PEXPIRETIME", next(iter(types))), ReplyError)
             self._expiry_command = "PTTL" if is_old else "PEXPIRETIME"
@@ -198,20 +198,47 @@ class RedisReader:
         )
         now_ms = int(time.time() * 1000)
 
+        # The replies alternate between the value of a key and its expiry.
+        values = dict(zip(types, replies[::2], strict=True))
+        expiries = dict(zip(types, replies[1::2], strict=True))
+        field_ttls = self._read_field_ttls(values)
+
         batch: Batch[bytes] = []
         changed = []
-        # The replies alternate between the value of a key and its expiry.
-        for name, value, expiry in zip(types, replies[::2], replies[1::2], strict=True):
-            if not _has_other_type(value):
-                batch.append((name, self._build_item(name, unwrap(value), unwrap(expiry), now_ms)))
+        for name, value in values.items():
+            ttls = field_ttls.get(name, {})
+            expiring_fields = [field for field, ttl in ttls.items() if ttl >= 0]
+            # A field that is gone may have expired, so the value that was read must not be kept for ever.
+            has_changed = _has_other_type(value) or _NO_KEY in ttls.values()
+            if expiring_fields:
+                batch.append((name, _field_ttl_error(expiring_fields[0])))
+            elif not has_changed:
+                batch.append((name, self._build_item(name, unwrap(value), unwrap(expiries[name]), now_ms)))
             elif reads < _MAX_READS:
                 changed.append(name)
             else:
-                batch.append((name, RequestError("its type keeps changing")))
+                batch.append((name, RequestError("it keeps changing its type or losing fields")))
 
         yield batch
         if changed:
             yield from self._read_keys(changed, reads + 1)
+
+    def _read_field_ttls(self, values: dict[bytes, Any]) -> dict[bytes, dict[bytes, int]]:
+        """Return the TTL of each field of the hashes among `values`, or nothing if the server has no such TTLs."""
+        hashes = {name: value[::2] for name, value in values.items() if isinstance(value, list) and value}
+        if not (hashes and self._has_field_ttls):
+            return {}
+
+        replies = self._redis.run(("HTTL", name, "FIELDS", len(fields), *fields) for name, fields in hashes.items())
+        if isinstance(replies[0], ReplyError) and _UNKNOWN_COMMAND.search(str(replies[0])):
+            self._has_field_ttls = False
+            return {}
+
+        ttls = {}
+        for (name, fields), reply in zip(hashes.items(), replies, strict=True):
+            is_gone = not reply or _has_other_type(reply)
+            ttls[name] = dict.fromkeys(fields, _NO_KEY) if is_gone else dict(zip(fields, unwrap(reply), strict=True))
+        return ttls
 
     def _build_item(
         self, name: bytes, value: bytes | list[bytes] | None, expiry: int, now_ms: int
@@ -271,6 +298,13 @@ def _check_replica(info_fields: dict[str, str]) -> list[str]:
     else:
         return []
     return [f"{problem}, so keys may be old or missing"]
+
+
+def _field_ttl_error(field: bytes) -> RequestError:
+    return RequestError(
+        f"the field {field.decode(errors='replace')!r} has a TTL of its own, and in kvcore only a whole key can expire."
+        " Delete the field, or remove its TTL with HPERSIST"
+    )
 
 
 def _convert_hash(reply: list[bytes]) -> bytes:

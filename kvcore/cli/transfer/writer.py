@@ -5,6 +5,7 @@ writes during the import is safe too. Only the keys that exist are then read and
 """
 
 import json
+import time
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -42,6 +43,7 @@ BatchWriter = Callable[[Sequence[ImportItem]], list[Result]]
 """Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
 
 _BUCKETS: Final = 4096
+_TTL_PRECISION_MS: Final = 1000
 
 
 class ItemWriter:
@@ -244,13 +246,23 @@ def _build_put(item: ImportItem, *, if_absent: bool = False, if_match: str | Non
 
 def _is_same(item: ImportItem, value: Value) -> bool:
     """Return True if a key has the value, the media type and the expiry of an item."""
-    has_same_time = to_unix_ms(item.expires_at) == to_unix_ms(value.expires_at)
-    # Each import computes another time from a TTL, so any time counts as equal to that.
-    has_same_expiry = has_same_time or (item.has_ttl and value.expires_at is not None)
-
-    if not has_same_expiry or parse_media_type(item.media_type.encode()) != value.media_type:
+    if not _has_same_expiry(item, value) or parse_media_type(item.media_type.encode()) != value.media_type:
         return False
     return item.value == value.data or (value.is_json and _is_same_json(item.value, value.data))
+
+
+def _has_same_expiry(item: ImportItem, value: Value) -> bool:
+    """Return True if a key expires when an item does.
+
+    Each import computes another time from a TTL. So a TTL counts as equal while the key has between half and twice as
+    much time left: for an hour, from 30 minutes to 2 hours.
+    """
+    wanted_ms, stored_ms = to_unix_ms(item.expires_at), to_unix_ms(value.expires_at)
+    if not item.has_ttl or wanted_ms is None or stored_ms is None:
+        return wanted_ms == stored_ms
+
+    longer_ms = max(wanted_ms, stored_ms) - 1000 * time.time()
+    return abs(wanted_ms - stored_ms) <= max(longer_ms / 2, _TTL_PRECISION_MS)
 
 
 def _is_same_json(first: bytes, second: bytes) -> bool:
