@@ -1,7 +1,7 @@
 """Finds the master, checks it, and replaces it after a failover.
 
-One background task does this. Calls use the master that the task has found, or fail at once if there is none. With
-Sentinels, two rules make sure that no two nodes use different masters at the same time:
+One background task does this, and calls use the master that the task has found. With Sentinels, two rules make sure
+that no two nodes use different masters at the same time:
 
 * A node uses a master only for `CHECK_VALID_S` after a successful check: the server said that it is the master and
   accepts writes, and no Sentinel that replied knew of a newer failover. Checks run twice a second, and whenever a call
@@ -12,6 +12,11 @@ For example, node A finds a new master at second 10. Node B last checked the for
 it may read from there until second 12. If A wrote to the new master at once, B would miss that write and serve an old
 value. So A reads from the store until second 12, and only then uses the new master.
 
+**A call fails only if Redis has failed.** After a failed call, a plain read goes to the store, which lacks the queued
+writes. But a process that is paused for 3 s also finds its check too old, or sees that check time out, although Redis
+is healthy. So calls fail at once only while two attempts in a row have just failed. Otherwise they wait for the next
+attempt, at most until the deadline that the core gives each call.
+
 Limitation: a network partition can separate a node and the former master from all Sentinels that know of the failover.
 That node then uses the former master until it refuses writes. `min-replicas-to-write` limits that time.
 """
@@ -20,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -66,6 +72,10 @@ class MasterMonitor:
         self._master: Master | None = None
         self._latest_master: Master | None = None
         self._reason = _CLOSED
+        self._failure_count = 0  # failed checks and searches in a row
+        self._down_until = -math.inf  # until when calls fail at once if there is no master
+        self._attempt_ended = asyncio.Event()
+        self._now_s = asyncio.get_running_loop().time
         self.initialized = asyncio.Event()
         self.retries = 0
         self.is_cluster = self.is_unusable = False
@@ -75,28 +85,31 @@ class MasterMonitor:
         """The number of connections for calls, and how many of them are in use."""
         return (0, 0) if self._master is None else self._master.pool.counts
 
-    def master(self) -> Master:
-        """Return the current master.
+    async def master(self) -> Master:
+        """Return the current master. If the last check or search is too old, wait for the next one.
 
         Raises:
             UnavailableError: No usable server is available now.
         """
-        master = self._master
-        now_s = asyncio.get_running_loop().time()
+        while True:
+            master = self._master
+            now_s = self._now_s()
+            if master is not None and master.is_checked(now_s):
+                break
 
-        if master is None:
-            reason = (
-                self._reason if self.is_unusable or self._awaits_store else f"there is no Redis master: {self._reason}"
-            )
-        elif not master.is_checked(now_s):
-            reason = f"{master} was not checked in the last {CHECK_VALID_S:g} s"
-        elif now_s < master.usable_at:
+            if master is not None:
+                master.check_requested.set()
+            elif self.is_unusable or self._awaits_store:
+                raise UnavailableError(self._reason, outcome="not-applied")
+            elif now_s < self._down_until:
+                raise UnavailableError(f"there is no Redis master: {self._reason}", outcome="not-applied")
+            await self._attempt_ended.wait()
+
+        if now_s < master.usable_at:
             reason = f"the cache in {master} has just started anew, and other nodes may still use its earlier entries"
-        else:
-            master.check_store()
-            return master
-
-        raise UnavailableError(reason, outcome="not-applied")
+            raise UnavailableError(reason, outcome="not-applied")
+        master.check_store()
+        return master
 
     async def run(self) -> None:
         """Find a master and use it until it is lost, again and again."""
@@ -106,10 +119,9 @@ class MasterMonitor:
             self.initialized.set()
             await self._tracker.known.wait()
             self._awaits_store = False
-            self._reason = "the search has just begun"
 
         while True:
-            requested_at = asyncio.get_running_loop().time()
+            requested_at = self._now_s()
             try:
                 for address in await self._find_master_addresses():
                     await self._use_master(address, requested_at)
@@ -122,11 +134,18 @@ class MasterMonitor:
             self.initialized.set()
             # The store waits for the first attempt to read its identity from Redis, even if that has failed.
             self._tracker.compared.set()
-            await asyncio.sleep(_UNUSABLE_RETRY_DELAY_S if self.is_unusable else _RETRY_DELAY_S)
+
+            self._failure_count += 1
+            if self._failure_count > 1 or self.is_unusable:
+                self._down_until = self._now_s() + CHECK_VALID_S
+                self._wake_calls()
+                await asyncio.sleep(_UNUSABLE_RETRY_DELAY_S if self.is_unusable else _RETRY_DELAY_S)
             self.retries += 1
 
     async def aclose(self) -> None:
         """Close all connections, after `run` was cancelled."""
+        self._down_until = math.inf
+        self._wake_calls()
         if self._latest_master is not None:
             await self._latest_master.aclose(_CLOSED)  # `run` may have been cancelled while closing it
         await asyncio.gather(*map(close, self._sentinels.values()))
@@ -149,6 +168,8 @@ class MasterMonitor:
             self._master = master
             self._reason = _CLOSED
             self.is_cluster = self.is_unusable = False
+            self._failure_count = 0
+            self._down_until = -math.inf
             logger.info("the cache is %s", master)
 
             # Add 10 ms, because a timer may fire 1 ms early.
@@ -156,6 +177,7 @@ class MasterMonitor:
 
             # Check at each interval, or at once after a command has failed. A failed check ends the loop.
             while True:
+                self._wake_calls()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_INTERVAL_S):
                         await master.check_requested.wait()
@@ -182,9 +204,8 @@ class MasterMonitor:
             master.check(), self._find_master_addresses(), return_exceptions=True
         )
 
-        now_s = asyncio.get_running_loop().time()
         if check_error is not None:
-            is_tolerated = is_timeout(check_error.__cause__) and master.is_checked(now_s)
+            is_tolerated = is_timeout(check_error.__cause__) and master.is_checked(self._now_s())
             if not is_tolerated:
                 raise check_error
 
@@ -237,6 +258,11 @@ class MasterMonitor:
             return error
 
         return _SentinelReply(state["config-epoch"], Address(host, port))
+
+    def _wake_calls(self) -> None:
+        """Let the calls that wait in `master` look at the result of a check or search."""
+        self._attempt_ended.set()
+        self._attempt_ended.clear()
 
     def _set_unavailable_reason(self, reason: str) -> None:
         """Record why there is no master, and log it if it is new."""

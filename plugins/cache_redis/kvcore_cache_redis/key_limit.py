@@ -76,7 +76,7 @@ class KeyLimit:
 
             delay_s = 0.0
             try:
-                delay_s = await self._evict_or_defer(self._monitor.master())
+                delay_s = await self._evict_or_defer(await self._monitor.master())
             except UnavailableError:
                 self._eviction_due.set()
             except Exception:  # the task must go on, or nothing would enforce the limit any more

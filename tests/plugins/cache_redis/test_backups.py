@@ -32,7 +32,7 @@ async def test_a_backup_keeps_the_cache(private_server, make_settings, tmp_path)
         assert await cache.save_checkpoint("", "before")
         back_up(private_server, tmp_path)
 
-        await cache._monitor.master().check()
+        await (await cache._monitor.master()).check()
         async with open_redis(make_settings(private_server)) as other:
             assert await other.read(["key"]) == [VALUE]
             assert await other.checkpoint() == "before"
@@ -41,7 +41,7 @@ async def test_a_backup_keeps_the_cache(private_server, make_settings, tmp_path)
 async def test_a_promotion_after_a_backup_still_empties_the_cache(private_server, make_settings, tmp_path):
     """The process is the same, but it may have missed writes while it was a replica."""
     async with open_redis(make_settings(private_server)) as cache:
-        master = cache._monitor.master()
+        master = await cache._monitor.master()
         back_up(private_server, tmp_path)
         redis_command(private_server.port, "REPLICAOF", "127.0.0.1", str(private_server.port))
         redis_command(private_server.port, "REPLICAOF", "NO", "ONE")

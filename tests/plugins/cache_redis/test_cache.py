@@ -48,7 +48,7 @@ async def test_an_unreadable_entry_is_a_miss(private_server: ServerProcess, make
     """An entry in an unknown format, as another version may write it, does not affect other keys."""
     async with open_redis(make_settings(private_server)) as cache:
         await fill(cache, {"good": VALUE, "strange": VALUE})
-        redis_command(private_server.port, "SET", f"{cache._monitor.master().prefix}strange", "\x93" + "1" * 24)
+        redis_command(private_server.port, "SET", f"{(await cache._monitor.master()).prefix}strange", "\x93" + "1" * 24)
         assert list(await cache.read(["good", "strange", "good"])) == [VALUE, None, VALUE]
 
 
@@ -109,7 +109,7 @@ async def test_neither_cancelled_calls_nor_broken_connections_use_up_the_pool(
 ) -> None:
     """A connection that was handed to a cancelled call goes to the next one, and a broken one is replaced."""
     async with asyncio.timeout(60), open_redis(make_settings(server, max_connections=1)) as cache:
-        pool = cache._monitor.master().pool
+        pool = (await cache._monitor.master()).pool
         connection = await pool.acquire()
         first, second = asyncio.create_task(pool.acquire()), asyncio.create_task(pool.acquire())
         await asyncio.sleep(0)
@@ -129,7 +129,7 @@ async def test_replaces_connections_that_the_server_closed(
     """A connection that was closed while idle does not fail the next call."""
     async with open_redis(make_settings(private_server)) as cache:
         await fill(cache, {"key": VALUE})
-        connections = cache._monitor.master().pool._connections
+        connections = (await cache._monitor.master()).pool._connections
         redis_command(private_server.port, "CLIENT", "KILL", "TYPE", "normal")
 
         async def are_closed() -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -20,7 +21,7 @@ from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
 from kvcore_cache_redis.failover import MasterMonitor
-from kvcore_cache_redis.master import CHECK_VALID_S
+from kvcore_cache_redis.master import CHECK_VALID_S, Master
 from kvcore_cache_redis.settings import Address
 
 pytestmark = pytest.mark.slow
@@ -50,6 +51,12 @@ async def uses_server(cache: RedisCache, server: ServerProcess) -> bool:
 async def wait_for_master(cache: RedisCache, server: ServerProcess) -> None:
     """Wait until the cache uses this server."""
     await eventually(lambda: uses_server(cache, server), timeout_s=60, what=f"the cache on {server.address}")
+
+
+async def pause_process():
+    """Stop all tasks until the last check is too old."""
+    time.sleep(CHECK_VALID_S + 0.1)  # noqa: ASYNC251 - no other task may run
+    await asyncio.sleep(0)  # lets the event loop update its clock
 
 
 async def wait_for_failover(servers: RedisServers, old_master: ServerProcess, *caches: RedisCache) -> None:
@@ -158,7 +165,7 @@ async def test_a_new_master_starts_with_an_empty_cache(
         assert redis_command(server.port, "KEYS", "kvcore:*:key")
         assert list(await cache.read(["key"])) == [None]
         assert await cache.checkpoint() == ""
-        assert cache._monitor.master().usable_at >= started_at + CHECK_VALID_S
+        assert (await cache._monitor.master()).usable_at >= started_at + CHECK_VALID_S
 
 
 async def test_an_interruption_keeps_entries_and_checkpoint(
@@ -185,7 +192,7 @@ async def test_one_slow_check_does_not_lose_the_master(
 ) -> None:
     """A node that copies a large value can miss the time limit of a check, although the reply is there."""
     async with open_redis(make_settings(private_server)) as cache:
-        master, checked_again = cache._monitor.master(), asyncio.Event()
+        master, checked_again = await cache._monitor.master(), asyncio.Event()
         execute, calls = master.client.execute_command, itertools.count()
 
         async def hang_once(*command: Any) -> Any:
@@ -199,18 +206,56 @@ async def test_one_slow_check_does_not_lose_the_master(
         monkeypatch.setattr(master, "_timeout_s", RedisSettings().connect_timeout_s)
         master.check_requested.set()
         await asyncio.wait_for(checked_again.wait(), 10)
-        assert cache._monitor.master() is master
+        assert await cache._monitor.master() is master
 
 
 async def test_a_node_that_was_suspended_does_not_trust_its_master(
     private_server: ServerProcess, make_settings: MakeSettings
 ) -> None:
-    """A master that was not confirmed within the last 2 s is not used."""
+    """A master that was not confirmed within the last 2 s is checked before it is used."""
     async with open_redis(make_settings(private_server)) as cache:
-        cache._monitor.master().checked_at -= CHECK_VALID_S + 1
-        with pytest.raises(UnavailableError) as caught:
+        await fill(cache, "key", OLD)
+        redis_command(private_server.port, "REPLICAOF", "127.0.0.1", "1")
+        await pause_process()
+        with pytest.raises(UnavailableError, match="replica") as caught:
             await cache.read(["key"])
         assert caught.value.outcome == "not-applied"
+
+
+@pytest.mark.parametrize("moment", ["between checks", "during a check", "during an outage"])
+async def test_a_paused_node_reads_from_a_healthy_master(private_server, make_settings, moment):
+    """Neither an old check, nor a check that the pause lets time out, nor an outage that has ended fails the call."""
+    async with open_redis(make_settings(private_server, connect_timeout_s=1.0)) as cache:
+        await fill(cache, "key", OLD)
+        master = await cache._monitor.master()
+        if moment == "during a check":
+            private_server.pause()
+            master.check_requested.set()
+            while master.check_requested.is_set():
+                await asyncio.sleep(0)  # ends as soon as the check has begun
+        elif moment == "during an outage":
+            redis_command(private_server.port, "CONFIG", "SET", "min-replicas-to-write", "1")
+            while cache.pool().retries < 2:  # noqa: ASYNC110 - the monitor has no event for it
+                await asyncio.sleep(0.01)
+            redis_command(private_server.port, "CONFIG", "SET", "min-replicas-to-write", "0")
+
+        await pause_process()
+        asyncio.get_running_loop().call_later(0.05, private_server.resume)
+        assert await cache.read(["key"]) == [OLD]
+
+
+async def test_a_call_waits_for_the_first_search_and_its_repetition(server, make_settings, monkeypatch):
+    """A process that is starting on a busy machine can miss the time limit of its first search."""
+    check, errors = Master.check, [UnavailableError("it did not reply in time")]
+
+    async def fail_once(master):
+        if errors:
+            raise errors.pop()
+        await check(master)
+
+    monkeypatch.setattr(Master, "check", fail_once)
+    async with open_redis(make_settings(server)) as cache:
+        assert await cache.read(["unknown"]) == [None]
 
 
 async def test_a_check_is_timed_from_its_request(
@@ -226,7 +271,7 @@ async def test_a_check_is_timed_from_its_request(
 
     monkeypatch.setattr(MasterMonitor, "_find_master_addresses", slow_addresses)
     async with open_redis(make_settings(server)) as cache:
-        assert cache._monitor.master().checked_at <= requested_at[-1]
+        assert (await cache._monitor.master()).checked_at <= requested_at[-1]
 
 
 async def test_opens_without_a_server_and_finds_it_later(
@@ -264,7 +309,7 @@ async def test_closes_all_connections_while_it_leaves_a_master(
     async with open_redis(make_settings(private_server)) as cache:
         await fill(cache, "key", OLD)
         redis_command(private_server.port, "REPLICAOF", "127.0.0.1", "1")
-        cache._monitor.master().check_requested.set()
+        (await cache._monitor.master()).check_requested.set()
         while cache._monitor._master is not None:
             await asyncio.sleep(0)  # ends as soon as the cache begins to close them
 

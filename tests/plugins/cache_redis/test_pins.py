@@ -64,7 +64,7 @@ async def test_a_loss_opens_a_new_gap(private_server, make_settings, loss):
         earlier_gap = (await read_page(cache)).gap
         await pin(cache, {"key": Entry(version(7), b"seven")})
 
-        master = cache._monitor.master()
+        master = await cache._monitor.master()
         commands = {"FLUSHALL": ["FLUSHALL"], "the index": ["DEL", master.index]}
         redis_command(private_server.port, *commands.get(loss, ["DEL", f"{master.prefix}key"]))
         if loss.endswith("cached"):

@@ -81,7 +81,7 @@ async def test_the_key_limit_spares_pending_writes_and_foreign_keys(
 async def test_one_process_evicts_for_all(private_server: ServerProcess, make_settings: MakeSettings) -> None:
     """A process does not scan while the counter of evictions moves, and takes over when the counter stands still."""
     async with open_redis(make_settings(private_server)) as cache:
-        master, limit = cache._monitor.master(), key_limit.KeyLimit(cache._monitor, 100)
+        master, limit = await cache._monitor.master(), key_limit.KeyLimit(cache._monitor, 100)
         await fill(cache, {f"{n}": VALUE for n in range(150)})
 
         counts = []
