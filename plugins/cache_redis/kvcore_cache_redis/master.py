@@ -209,7 +209,8 @@ class Master:
 
     async def run_reports(self, *arguments: Argument) -> Any:
         """Run `reports.lua`. Reports belong to no generation, so they outlast a failover."""
-        return await self._evaluate(_REPORTS, [f"{self.namespace}.reports"], arguments)
+        _, unused_key = self._generation_keys
+        return await self._evaluate(_REPORTS, [f"{self.namespace}.processes", unused_key], arguments)
 
     async def version(self) -> str:
         """Return the version of the server. Raise `UnavailableError` if it forbids a command that the cache needs."""

@@ -44,16 +44,25 @@ async def test_the_key_limit_evicts_only_other_entries(private_server, make_sett
 
 
 async def test_a_full_server_refuses_a_write_and_keeps_all_pinned_entries(start_redis, make_settings):
-    """The memory stays within its limit. The refused write does not remove the older write of its key."""
+    """The memory stays within its limit. The refused write does not remove the older write of its key.
+
+    The cache then names `maxmemory`, and still keeps the reports of processes.
+    """
     async with open_redis(make_settings(start_redis("--maxmemory", "4mb"))) as cache:
         await close_gap(cache)
+        await cache.save_report("0a", b"earlier")
+        assert not cache.warnings()
+
         large = Entry(version(1), bytes(20_000))
         pinned = [f"{n}" for n in range(400) if await pin(cache, {f"{n}": large}) == [True]]
         assert 50 < len(pinned) < 200
         assert (await cache.stats()).memory_used_bytes < 5 << 20
+        assert "`maxmemory`" in cache.warnings()[0]
 
+        await cache.save_report("0b", b"later")
         assert await pin(cache, {"0": Entry(version(2), bytes(500_000))}) == [False]
         assert await count(cache, pinned) == len(pinned)
+        assert [report.data for report in await cache.reports()] == [b"earlier", b"later"]
         assert (await read_page(cache)).gap == ""
 
 
