@@ -147,6 +147,13 @@ class Draft(Protocol):
     def exists(self, key: str) -> bool:
         """Return True if a key exists. Unlike `get`, this leaves the writes of the key unconditional."""
 
+    def version(self, key: str) -> Version:
+        """Return the version of the last put or delete of a key, even if the key is deleted or has expired.
+
+        The result is `ZERO` if the key was never written, or if the store has purged its tombstone. Like `exists`, this
+        leaves the writes of the key unconditional.
+        """
+
     def write(self, *writes: Write) -> None:
         """Add puts and deletes without conditions to the transaction.
 

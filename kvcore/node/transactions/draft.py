@@ -5,7 +5,7 @@ from typing import Final
 
 from kvcore.backends.operations import Write
 from kvcore.errors import RequestError
-from kvcore.model import Entry
+from kvcore.model import ZERO, Entry, Version
 from kvcore.node.plugin_service import check_plugin_write
 
 
@@ -51,6 +51,11 @@ class TransactionDraft:
         """Return True if a key exists. Its writes stay blind."""
         return self._find(key) is not None
 
+    def version(self, key: str) -> Version:
+        """Return the version of a key, even if it is deleted or has expired. Its writes stay blind."""
+        entry = self._find_last_write(key)
+        return ZERO if entry is None else entry.version
+
     def get(self, key: str) -> Entry | None:
         """Return the entry of a key, or None."""
         entry = self._find(key)
@@ -83,7 +88,10 @@ class TransactionDraft:
         self._own_writes.update(entries)
 
     def _find(self, key: str) -> Entry | None:
+        entry = self._find_last_write(key)
+        return entry if entry is not None and entry.is_live(self.now_ms) else None
+
+    def _find_last_write(self, key: str) -> Entry | None:
         if key not in self._entries:
             raise RequestError("compute can use only the keys that its transaction gets")
-        entry = self._own_writes.get(key) or self._entries[key]
-        return entry if entry is not None and entry.is_live(self.now_ms) else None
+        return self._own_writes.get(key) or self._entries[key]

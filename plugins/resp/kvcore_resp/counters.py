@@ -16,10 +16,10 @@ from kvcore_resp.operations import (
     INTEGERS,
     Database,
     KeyOperation,
-    build_put,
     now_ms,
     parse_expiry,
     parse_integer,
+    write_put,
 )
 from kvcore_resp.replies import CommandError, Double, Reply
 
@@ -161,7 +161,7 @@ def increx(database: Database, name: bytes, *words: bytes) -> KeyOperation:
         keeps_expiry = options.keys().isdisjoint(_EXPIRIES) or (b"ENX" in options and expires_at_ms is not None)
         if not keeps_expiry:
             expires_at_ms = parse_expiry("increx", options, draft.now_ms)
-        draft.write(build_put(key, Write(key, numbers.to_value(result)), expires_at_ms, draft.now_ms))
+        write_put(draft, key, Write(key, numbers.to_value(result)), expires_at_ms)
         return reply
 
     return KeyOperation([key], apply, [key])

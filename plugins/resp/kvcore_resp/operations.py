@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Entry, RequestError, Write, detect_media_type
+from kvcore.plugin import Draft, Entry, RequestError, Write, detect_media_type
 from kvcore_resp.replies import CommandError, Reply
 
 INTEGERS: Final = range(-(2**63), 2**63)
@@ -71,6 +71,13 @@ def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms
     if expires_at_ms is not None and expires_at_ms <= at_ms:
         return Write(key)
     return Write(key, content.value, content.media_type, expires_at_ms=expires_at_ms)
+
+
+def write_put(draft: Draft, key: str, content: Write, expires_at_ms: int | None) -> None:
+    """Write the result of `build_put`, unless it would delete a missing key. `WATCH` would take that for a change."""
+    put = build_put(key, content, expires_at_ms, draft.now_ms)
+    if put.value is not None or draft.exists(key):
+        draft.write(put)
 
 
 def now_ms() -> int:

@@ -2,10 +2,11 @@
 
 import msgspec
 
-from kvcore.plugin import Grant, Version
+from kvcore.plugin import Grant
 from kvcore_resp.metrics import RespMetrics
 from kvcore_resp.operations import Database, KeyOperation
 from kvcore_resp.storage import RespRequester, Storage
+from kvcore_resp.watches import Watched
 
 
 class Multi(msgspec.Struct):
@@ -17,7 +18,7 @@ class Multi(msgspec.Struct):
         has_lost_watch: A `WATCH` has failed, so `EXEC` must assume that its keys have changed.
         queued: The operations, each with whether it writes.
         keys: The keys of the queued operations that are not watched.
-        watched: The versions that the watched keys had. None: the key did not exist.
+        watched: The states that the watched keys had.
         size_bytes: The memory of the queued commands and the watched keys.
     """
 
@@ -26,7 +27,7 @@ class Multi(msgspec.Struct):
     has_lost_watch: bool = False
     queued: list[tuple[KeyOperation, bool]] = []
     keys: set[str] = set()
-    watched: dict[str, Version | None] = {}
+    watched: dict[str, Watched] = {}
     size_bytes: int = 0
 
 

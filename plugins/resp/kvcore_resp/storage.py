@@ -40,6 +40,7 @@ from kvcore_resp.memory import ENTRY_BYTES, SMALL_BYTES, ScriptLoan, ScriptPool
 from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, PausingRequester, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
+from kvcore_resp.watches import Watched, has_changed, read_state
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -103,6 +104,10 @@ class ReadEntries:
         """Return True if a key exists."""
         return self._entries[key] is not None
 
+    def version(self, key: str) -> Version:
+        """Refuse, because only a transaction knows the version of a missing key."""
+        raise NotImplementedError
+
     def write(self, *writes: Write) -> None:
         """Refuse, because a command that writes runs in a transaction."""
         raise NotImplementedError
@@ -122,6 +127,9 @@ class _ObservedDraft:
     def exists(self, key: str) -> bool:
         return self._draft.exists(key)
 
+    def version(self, key: str) -> Version:
+        return self._draft.version(key)
+
     def write(self, *writes: Write) -> None:
         self._draft.write(*writes)
         self.has_written |= bool(writes)
@@ -132,7 +140,7 @@ class CommandTransaction:
 
     A batch of a pipeline has no `watched`. If a later operation of such a batch reaches a limit of kvcore, the
     transaction ends before it, and that operation begins the next batch. In all other cases, a limit fails the whole
-    transaction. So do `watched` keys that have other versions, and replies that would exceed `max_bytes`.
+    transaction. So do `watched` keys that have changed, and replies that would exceed `max_bytes`.
 
     Attributes:
         replies: The replies of the operations that have run, once the service has run the request without an error.
@@ -153,7 +161,7 @@ class CommandTransaction:
         self,
         operations: Sequence[KeyOperation],
         max_bytes: int,
-        watched: Mapping[str, Version | None] | None = None,
+        watched: Mapping[str, Watched] | None = None,
         size_bytes: int = 0,
     ) -> None:
         self.replies: list[Reply] = []
@@ -191,8 +199,8 @@ class CommandTransaction:
 
     def compute(self, draft: Draft) -> None:
         """Run the operations. See `TransactionRequest.compute`."""
-        for key, version in self._watched.items():
-            if _get_version(draft.get(key)) != version:
+        for key, watched in self._watched.items():
+            if has_changed(draft, key, watched):
                 raise WatchError
 
         allowance = Allowance(self._grant, MAX_S if self.is_slow else QUICK_S)
@@ -371,10 +379,21 @@ class Storage:
             found |= await self._read_metadata(left_out)
         return found
 
-    async def read_versions(self, keys: Sequence[str], caller: RespCaller) -> dict[str, Version | None]:
-        """Return the current version of each key, or None if the key does not exist."""
+    async def read_states(self, keys: Sequence[str], caller: RespCaller) -> dict[str, Watched]:
+        """Return what `WATCH` remembers of each key."""
         entries = await self.outage.repeat(partial(self._read_metadata, keys), caller.requester)
-        return {key: _get_version(entry) for key, entry in entries.items()}
+        states: dict[str, Watched] = {key: entry.version for key, entry in entries.items() if entry is not None}
+        missing = [key for key in keys if key not in states]
+
+        # Only a draft shows the versions of missing keys. It locks its keys, so the other keys do without one.
+        def read_missing(draft: Draft) -> Reply:
+            states.update({key: read_state(draft, key) for key in missing})
+            return None
+
+        transaction = CommandTransaction([KeyOperation(missing, read_missing)], self.max_reply_bytes)
+        transaction.may_write = False
+        await self.transact(transaction, caller)
+        return states
 
     async def _read_metadata(self, keys: Sequence[str]) -> dict[str, Entry | None]:
         async with self.gateway.turn("read", len(keys)):
@@ -466,10 +485,6 @@ class Storage:
 
     def _split(self, keys: Sequence[str]) -> list[Sequence[str]]:
         return [keys[start : start + self.max_keys] for start in range(0, len(keys), self.max_keys)]
-
-
-def _get_version(entry: Entry | None) -> Version | None:
-    return None if entry is None else entry.version
 
 
 def _value_bytes(results: _ReadResults) -> int:

@@ -18,6 +18,7 @@ from kvcore_resp.operations import (
     now_ms,
     parse_expiry,
     parse_integer,
+    write_put,
 )
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply
 
@@ -102,7 +103,7 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> KeyOperatio
                 expires_at_ms = current.expires_at_ms
 
         if is_allowed:
-            draft.write(build_put(key, write, expires_at_ms, draft.now_ms))
+            write_put(draft, key, write, expires_at_ms)
 
         if b"GET" in options:
             return None if current is None else current.value

@@ -68,7 +68,7 @@ async def watch(state: State, caller: RespCaller, *names: bytes) -> Reply:
         raise RequestError(f"the watched keys may take {max_bytes} bytes of memory (limits.batch_bytes)")
     caller.claim.take(size_bytes)
 
-    prepared.watched |= await state.storage.read_versions(keys, caller)
+    prepared.watched |= await state.storage.read_states(keys, caller)
     prepared.size_bytes += size_bytes
     return OK
 

@@ -11,7 +11,8 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import cycle
+from functools import partial
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,8 @@ import pytest
 
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import ServerProcess
+from deploy.servers.process import ServerProcess, wait_until
+from kvcore.client import Client
 from kvcore_resp.commands import COMMANDS, KeyCommand
 from tests.plugins.resp.lua_programs import generate_script
 from tests.plugins.resp.wire import Wire, Words
@@ -230,6 +232,8 @@ def kvcore_config(store: str, tmp_path: Path, request: pytest.FixtureRequest) ->
         url = database.url(database.create_database())
         config["store"] = {"backend": database.backend, database.backend: {"url": url}}
         config["cache"] = {"backend": "none"}
+    elif store == "queued":
+        config["profile"] = "memory"
     return config
 
 
@@ -263,6 +267,70 @@ def test_commands_reply_and_write_as_in_redis(
 
     print(f"{len(names)} commands")
     assert COMMANDS.keys() - names == ABOUT_THE_SERVER
+
+
+BEFORE_WATCH = ["", "SET w 0", "SET w 0 | DEL w", "SET w 0 PX 1 | (expiry)"]
+AFTER_WATCH = [
+    *("", "GET w", "SET other 1", "SET w 0", "SET w 1 NX", "SET w 1 XX", "DEL w", "GETDEL w", "FLUSHDB", "EXPIRE w 0"),
+    *("SET w 1 | DEL w", "SET w 1 | DEL w | DEL w", "SET w 1 | FLUSHDB", "SET w 1 PX 1 | (expiry)", "SET w 1 EXAT 5"),
+    *("INCR w | GETDEL w", "SET w 1 | RENAME w other", "MULTI | SET w 1 | DEL w | EXEC", "MSETEX 1 w 1 EXAT 5"),
+    "INCREX w EXAT 5",
+]
+
+
+def run_steps(server: Wire, steps: str, key: str) -> None:
+    """Run commands one by one, with `key` in place of `w`. The step "(expiry)" waits until that key has expired."""
+    for words in filter(None, map(str.split, steps.split("|"))):
+        if words == ["(expiry)"]:
+            wait_until(lambda: server("EXISTS", key) == 0, timeout_s=10, what="the key has expired")
+        else:
+            server(*(key if word == "w" else word for word in words))
+
+
+def commits(server: Wire) -> bool:
+    """Return True if a transaction succeeds."""
+    return server.pipeline(("MULTI",), ("SET", "result", 1), ("EXEC",))[-1] == ["+OK"]
+
+
+@pytest.mark.servers
+@pytest.mark.usefixtures("kvcore_url")
+@pytest.mark.parametrize(
+    "store", ["memory", *(pytest.param(name, marks=pytest.mark.slow) for name in ("queued", "sqlite", "database"))]
+)
+def test_watch_notices_the_same_changes_as_redis(kvcore_config: dict[str, Any], redis_port: int) -> None:
+    """Another client changes a key that was never written, exists, was deleted or has expired. Or it does not."""
+
+    def run_all(port: int) -> dict[tuple[str, str], bool]:
+        results = {}
+        with Wire(port) as watcher, Wire(port) as other:
+            for number, (before, after) in enumerate(product(BEFORE_WATCH, AFTER_WATCH)):
+                other("FLUSHDB")
+                key = f"w{number}"  # a new key has no tombstone
+                run_steps(other, before, key)
+                watcher("WATCH", key)
+                run_steps(other, after, key)
+                results[before, after] = commits(watcher)
+        return results
+
+    assert run_all(kvcore_config["plugins"]["resp"]["port"]) == run_all(redis_port)
+
+
+@pytest.mark.parametrize("store", ["queued"])
+def test_watch_notices_writes_in_the_queue(kvcore_config: dict[str, Any], kvcore_client: Client) -> None:
+    """A write that was accepted before `WATCH` is no change, although a worker stores it later."""
+    deletes = [kvcore_client.delete, partial(kvcore_client.delete_prefix, undo=False), kvcore_client.delete_prefix]
+    with Wire(kvcore_config["plugins"]["resp"]["port"]) as node:
+        for delete in deletes:
+            node("WATCH", "w")
+            assert not kvcore_client.put("redis/0/w", 1, ack="accepted").stored
+            delete("redis/0/w")
+            assert not commits(node)
+
+        kvcore_client.put("redis/0/w", 1, ack="accepted")
+        kvcore_client.delete("redis/0/w", ack="accepted")
+        node("WATCH", "w")
+        kvcore_client.admin.lag()  # returns when the worker has stored both writes
+        assert commits(node)
 
 
 def has_numbers_of_arm(redis_port: int) -> bool:

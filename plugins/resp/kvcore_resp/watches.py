@@ -1,0 +1,39 @@
+"""What `WATCH` remembers of a key, and how `EXEC` finds out whether the key has changed.
+
+A key that exists is unchanged as long as it has the same version and has not expired. A missing key may be created and
+deleted again, so that it is missing both times. But the store keeps the version of its last delete, or of its expired
+value, and that version then differs.
+"""
+
+from typing import TypeAlias
+
+import msgspec
+
+from kvcore.plugin import ZERO, Draft, Version
+
+
+class Missing(msgspec.Struct, frozen=True, gc=False):
+    """A watched key that did not exist. `version` is its `Draft.version`."""
+
+    version: Version
+
+
+Watched: TypeAlias = Version | Missing
+"""The state of a key at its `WATCH`: its version if it existed."""
+
+
+def read_state(draft: Draft, key: str) -> Watched:
+    """Return what `WATCH` remembers of a key."""
+    return draft.version(key) if draft.exists(key) else Missing(draft.version(key))
+
+
+def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
+    """Return True if a key was written or deleted since its `WATCH`, or has expired."""
+    entry = draft.get(key)  # unlike `exists`, this orders the writes of `EXEC` after the state that it has checked
+    if not isinstance(watched, Missing):
+        return entry is None or entry.version != watched
+    if entry is not None:
+        return True
+
+    version = draft.version(key)
+    return version not in (ZERO, watched.version)  # the store may have purged an old tombstone meanwhile
