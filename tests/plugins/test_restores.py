@@ -135,6 +135,22 @@ def test_postgresql(tmp_path: Path, has_old_database: bool) -> None:
             assert take_lock(client) > highest
 
 
+@pytest.mark.slow
+def test_a_running_node_follows_an_acceptance_at_once(tmp_path: Path) -> None:
+    """After a move to a stack with a queue, the very next lock has a higher fencing token than on the old node."""
+    with required(PostgresServer) as server:
+        url = server.url("kvcore")
+        settings = {"store.backend": "postgres", "store.postgres.url": url, "queue.backend": "memory"}
+        with Service(tmp_path, settings | {"worker.in_node": "true"}).run() as client:
+            with running_node({"store.sqlite.path": str(tmp_path / "kv.db")}) as old, Client(old.url) as old_client:
+                old_client.put("locks/job", 1)
+                old_client.delete("locks/job")
+                highest = take_lock(old_client)
+
+            assert kvctl("store", "accept", "--store", url, "--yes").exit_code == 0
+            assert take_lock(client) > highest
+
+
 COMPOSE_RESTORE = """
 set -euf
 . "$1/deploy/compose/production/backup.sh"

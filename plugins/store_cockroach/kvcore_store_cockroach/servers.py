@@ -95,7 +95,7 @@ class Servers:
         return _Rank.DOWN if reply.state.status == "down" else _Rank.MAY_BECOME_PRIMARY
 
     def observe_acceptance(self, accepted_at_ms: int) -> None:
-        """Record the time of the last `kvctl store accept`, as a ping has read it from the database in use.
+        """Record the time of the last `kvctl store accept`, as a ping or a transaction has read it from the database.
 
         A connection reads its identity only once, so a process with open connections would not notice the command.
         """

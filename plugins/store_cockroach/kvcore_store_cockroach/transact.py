@@ -16,7 +16,13 @@ from psycopg.types.numeric import Int8
 from kvcore.plugin import ZERO, Commit, Entry, RejectedByStoreError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
-from kvcore_store_cockroach.errors import IDLE_REMEDY, SlowTransactionError, format_error, note_statement
+from kvcore_store_cockroach.errors import (
+    IDLE_REMEDY,
+    SlowTransactionError,
+    WrongServerError,
+    format_error,
+    note_statement,
+)
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
@@ -50,6 +56,7 @@ class TransactionRunner:
         self._idle_timeout_ms = max(min(timeout_ms, _MAX_IDLE_TIMEOUT_MS), _MIN_IDLE_TIMEOUT_MS)
         self._has_sent_commit = False
         self._may_have_idled = False
+        self._accepted_at_ms = 0
 
         self._snapshot_parameters = {
             "value_keys": TextArray(transaction.value_keys),
@@ -89,6 +96,7 @@ class TransactionRunner:
             script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
             script += await connection.render("snapshot", self._snapshot_parameters)
             snapshot = self._parse_snapshot(await _send(connection, script, ["lock_keys", "snapshot"]))
+            self._check_acceptance(connection)
 
             commit = self._decide(snapshot)
             # Commit even without writes if the snapshot has a saved result. After a restart, a primary can show a
@@ -105,6 +113,17 @@ class TransactionRunner:
         finally:
             await connection.release_locks()
 
+    def _check_acceptance(self, connection: Connection) -> None:
+        """Start again on a new connection if the snapshot is the first sign of a `kvctl store accept`.
+
+        A new key must get a version above that time, so that fencing tokens keep growing. The next ping would report
+        the time too, but only seconds after the command has returned.
+        """
+        if self._accepted_at_ms > connection.identity.accepted_at_ms:
+            if self._database.servers.is_current(connection):
+                self._database.servers.observe_acceptance(self._accepted_at_ms)
+            raise WrongServerError("the database was accepted after this connection was opened")
+
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
         """Build a snapshot from three kinds of rows: an entry with its fence, a saved result, or the purge horizon."""
         entries, results, fences = {}, {}, {}
@@ -117,8 +136,8 @@ class TransactionRunner:
                 entries[key] = Entry(version, value, media_type, expires_at_ms)
             if fence and key:
                 fences[key] = fence
-            elif fence:  # a row without a key has the purge horizon in this column
-                purge_horizon = fence
+            elif fence:  # the row without a key uses two columns for the state of the store
+                purge_horizon, self._accepted_at_ms = fence, expires_at_ms
             if digest:
                 results[digest] = result
 

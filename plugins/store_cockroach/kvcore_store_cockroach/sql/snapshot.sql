@@ -1,5 +1,6 @@
 -- Reads the snapshot of a transaction. There are three kinds of rows: an entry with its highest prefix fence, a saved
--- result, and the purge horizon. If the values together exceed `max_bytes`, all of them are left out.
+-- result, and the purge horizon with the time of the last `kvctl store accept`. If the values together exceed
+-- `max_bytes`, all of them are left out.
 SELECT
     key,
     version,
@@ -36,6 +37,6 @@ SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text, 
 FROM kvcore_results
 WHERE digest = ANY (%(digests)b::bytea[])
 UNION ALL
-SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, horizon, 0::int8, NULL::bytea, NULL::bytea
+SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, accepted_at_ms, horizon, 0::int8, NULL::bytea, NULL::bytea
 FROM kvcore_store
 WHERE id = 0;
