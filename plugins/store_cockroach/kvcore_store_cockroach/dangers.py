@@ -36,6 +36,13 @@ _DANGERS: Final = {
         evidence="row_security_active() is true",
         remedy="run `{disable_row_security}`",
     ),
+    "public_grants": Finding(
+        level="error",
+        subject="database",
+        summary="the tables are open to a public role, which can use them without a token",
+        evidence="PUBLIC, anon or authenticated has a privilege on a table or function of kvcore",
+        remedy="run `kvctl store migrate` as the owner of the tables, or `{revoke_public_grants}`",
+    ),
     "disabled_trigger": Finding(
         level="error",
         subject="change feed",
@@ -58,5 +65,5 @@ _DANGERS: Final = {
 
 
 def describe_dangers(settings: PgwireSettings, names: Iterable[str]) -> list[Finding]:
-    """Return a finding for each name that dangers.sql has returned. `doctor` fills the placeholders in the remedies."""
+    """Return a finding for "public_grants" and each name from dangers.sql. `doctor` fills in the remedies."""
     return [_DANGERS[name] for name in names if not (settings.trust_storage and name in _STORAGE)]

@@ -15,6 +15,7 @@ from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import CHANGED_TABLE, NO_FREE_CONNECTION, PLAIN_TEXT, StandbyError, classify_error
+from kvcore_store_cockroach.public_grants import list_revocations
 from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -54,12 +55,17 @@ _CONNECTION_ERRORS: Final = (
     ("starting up|shutting down|recovery|not accepting", "the server is starting or stopping: wait, or see its log"),
     ("startup parameter", "the pooler refuses a parameter: remove it from store.{backend}.url"),
     ("authentication failed", "the login failed: check {login}"),
-    ("not support SSL", 'the server does not offer TLS: enable it there, or set {tls} to "disable"'),
+    ("not support SSL", "the server does not offer TLS: enable it there, or {disable_tls}"),
     ("SSL .*required|secure mode", 'the server requires TLS: set {tls} to "verify-full"'),
     ("pg_hba", "the server allows no such connection: set {tls}, or change pg_hba.conf"),
     (
+        "does not match host name|host name from server certificate",
+        "the server's certificate lacks this host name: connect by a name that it has. Or, if its authority signs only "
+        "your own servers, as on Cloud SQL, {skip_host_name}",
+    ),
+    (
         "certificate|ssl",
-        "the TLS handshake failed: check store.{backend}.tls_ca_file, the names in the certificate, and whether a certificate has expired",
+        "the TLS handshake failed: check {ca_file}, the names in the certificate, and whether a certificate has expired",
     ),
     ("password|role|user", "the login failed: check {login}"),
     ("", "the connection failed: check {hosts} and the network"),
@@ -113,6 +119,23 @@ def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
             yield replace(first, subject=f"database server {host}")
 
 
+def _describe_tls_settings(settings: PgwireSettings, target: Target) -> dict[str, str]:
+    """Return the placeholders for TLS. They name the place that has chosen the authority, which may be a variable."""
+    table = f"store.{settings.backend}"
+    tls = f"sslmode in {table}.url" if settings.url else f"{table}.tls"
+    ca_file = target.ca_source or f"{table}.tls_ca_file"
+
+    disable_tls = f'set {tls} to "disable"'
+    if target.ca_source:  # for example, PGSSLROOTCERT=system enforces verify-full in every mode
+        disable_tls = f"remove {target.ca_source} and {disable_tls}"
+    return {
+        "tls": tls,
+        "ca_file": ca_file,
+        "disable_tls": disable_tls,
+        "skip_host_name": f'set {tls} to "verify-ca", with the file of that authority in {ca_file}',
+    }
+
+
 class _Doctor:
     """One run of the checks."""
 
@@ -130,10 +153,10 @@ class _Doctor:
         self._placeholders = {
             "backend": settings.backend,
             "hosts": f"{table}.url" if settings.url else f"{table}.hosts",
-            "tls": f"sslmode in {table}.url" if settings.url else f"{table}.tls",
             "login": f"{table}.{'url' if settings.url else 'username'} and {table}.password",
             "user": Identifier(target.parameters["user"]).as_string(),
             "database": Identifier(target.parameters["dbname"]).as_string(),
+            **_describe_tls_settings(settings, target),
         }
         self._set_table_placeholders(target.schema or "public", Server("PostgreSQL", ()))
 
@@ -244,6 +267,11 @@ class _Doctor:
 
         await check_privileges(connection)
         ((_, danger_names, _),) = await connection.run("ping")
+        revocations = await list_revocations(connection, tables(connection.server))
+        if revocations:
+            self._placeholders["revoke_public_grants"] = "; ".join(revocations)
+            danger_names.append("public_grants")
+
         for danger in describe_dangers(self._settings, danger_names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
 

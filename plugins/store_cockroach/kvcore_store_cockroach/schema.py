@@ -28,6 +28,7 @@ from kvcore.plugin import NotReadyError, UnavailableError, exponential_delays, m
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
 from kvcore_store_cockroach.errors import MIGRATE_REMEDY, Retry, classify_error, format_error
+from kvcore_store_cockroach.public_grants import revoke_public_grants
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Target
 
@@ -135,6 +136,8 @@ async def _check_usage(connection: Connection) -> None:
 
 async def migrate(settings: PgwireSettings) -> Sequence[str]:
     """Apply the missing migrations, and return the names of those that this run applied. Several runs at once are safe.
+
+    Even if no migration is missing, this closes the tables to public roles: see `public_grants`.
 
     Raises:
         NotReadyError: No server is ready, the connection was lost, or conflicts have lasted too long.
@@ -245,6 +248,9 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
                 await connection.execute(script)
                 await _record(connection, name, script)
 
+        with _step("the revocation of public grants"):
+            await revoke_public_grants(connection, tables(connection.server))
+
         (visible_after,) = await connection.run_script(sql.statement("visible"), names)
         hidden = set(visible_before) - set(visible_after)
         if hidden:
@@ -272,6 +278,9 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
             is_new = await _retry(connection, partial(_record, connection, name, script))
         if is_new:
             applied.append(name)
+
+    with _step("the revocation of public grants"):
+        await _retry(connection, partial(revoke_public_grants, connection, tables(connection.server)))
 
     # This statement fails if a table or a column is missing.
     await _retry(connection, partial(connection.run, "layout", prepare=False))

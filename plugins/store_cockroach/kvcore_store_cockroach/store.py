@@ -37,13 +37,14 @@ from kvcore.plugin import (
 )
 from kvcore_store_cockroach import CAPABILITIES
 from kvcore_store_cockroach.apply import BatchWriter
-from kvcore_store_cockroach.connection import INITIAL_LIMITS, Server
+from kvcore_store_cockroach.connection import INITIAL_LIMITS, Connection, Server
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
+from kvcore_store_cockroach.public_grants import list_revocations
 from kvcore_store_cockroach.purge import Purger
 from kvcore_store_cockroach.scan import scan
-from kvcore_store_cockroach.schema import check_privileges
+from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 from kvcore_store_cockroach.transact import TransactionRunner
@@ -75,6 +76,7 @@ class PgwireStore(Store, Status):
         self._settings = settings
         self._dangers: Sequence[str] = ()
         self._has_privileges = False
+        self._is_public = False
         self._database = database
         self._purger = Purger(database)
 
@@ -166,15 +168,20 @@ class PgwireStore(Store, Status):
         return self._database.stats()
 
     def warnings(self) -> Sequence[str]:
-        dangers = describe_dangers(self._settings, self._dangers)
+        dangers = describe_dangers(self._settings, [*self._dangers, *(["public_grants"] if self._is_public else [])])
         return [*self._database.servers.warnings(), *(f"{danger.summary}: see `kvctl doctor`" for danger in dangers)]
 
     async def ping(self) -> str:
         # The first successful ping makes the process ready, so it must prove more than access to the table of the ping.
-        if not self._has_privileges:
-            await self._database.call(check_privileges, on_in_doubt=lambda: None, writes=False)
-            self._has_privileges = True
+        # If the tables are public, later pings repeat the check, so that the warning ends with its cause.
+        if not self._has_privileges or self._is_public:
+            await self._database.call(self._check_grants, on_in_doubt=lambda: None, writes=False)
 
         ((version, self._dangers, accepted_at_ms),) = await self._database.run("ping")
         self._database.servers.observe_acceptance(accepted_at_ms)
         return str(Server.parse(version))
+
+    async def _check_grants(self, connection: Connection) -> None:
+        await check_privileges(connection)
+        self._is_public = bool(await list_revocations(connection, tables(connection.server)))
+        self._has_privileges = True

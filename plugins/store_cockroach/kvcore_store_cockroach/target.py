@@ -79,6 +79,8 @@ class Target(msgspec.Struct, frozen=True):
     """True if the URL says that it leads to a pooler. Otherwise each connection finds that out."""
     expects_tls: bool
     """True if a setting, the URL or PGSSLROOTCERT names a file for TLS, and TLS is not turned off."""
+    ca_source: str
+    """The setting or variable that names the trusted authorities, or an empty string."""
 
     @classmethod
     def from_settings(cls, settings: PgwireSettings) -> Target:
@@ -117,6 +119,7 @@ class Target(msgspec.Struct, frozen=True):
         parameters |= url_parameters | _REQUIRED
         parameters["sslmode"] = parameters["sslmode"] or _choose_tls_mode(parameters)
         _check_tls(settings, url_parameters, parameters)
+        ca_source = _find_ca_source(settings, url_parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
         expects_tls = parameters["sslmode"] != "disable" and any(map(parameters.get, _TLS_FILES))
 
@@ -137,7 +140,7 @@ class Target(msgspec.Struct, frozen=True):
             # that is bundled with the driver does not know where this system has it.
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
 
-        return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler, expects_tls)
+        return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler, expects_tls, ca_source)
 
     def parameters_for(self, host: str, ip: str = "") -> dict[str, Any]:
         """Return the parameters for one server, given as `host` or `host:port`."""
@@ -173,6 +176,14 @@ def _choose_tls_mode(parameters: dict[str, Any]) -> str:
 
     has_certificate = parameters["sslcert"] or parameters["sslkey"] or os.environ.get("PGSSLCERT")
     return "require" if has_certificate else "prefer"
+
+
+def _find_ca_source(settings: PgwireSettings, url_parameters: dict[str, Any]) -> str:
+    if "sslrootcert" in url_parameters:
+        return f"sslrootcert in store.{settings.backend}.url"
+    if settings.tls_ca_file:
+        return f"store.{settings.backend}.tls_ca_file"
+    return "the variable PGSSLROOTCERT" if os.environ.get("PGSSLROOTCERT") else ""
 
 
 def _has_default_hosts(settings: PgwireSettings) -> bool:
@@ -267,7 +278,8 @@ def _check_tls(settings: PgwireSettings, url_parameters: dict[str, Any], paramet
     if names and parameters["sslmode"] == "disable":
         raise _refusal(settings, f"has {names}, but does not use TLS: set sslmode=verify-full")
     if parameters["sslrootcert"] == "system" and url_parameters.get("sslmode", "verify-full") != "verify-full":
-        raise _refusal(settings, "has a weaker sslmode than sslrootcert=system allows: set sslmode=verify-full")
+        remedy = f"set sslmode=verify-full, or change {_find_ca_source(settings, url_parameters)}"
+        raise _refusal(settings, f"has a weaker sslmode than sslrootcert=system allows: {remedy}")
 
 
 def _check_options(settings: PgwireSettings, options: str, schema: str | None) -> None:

@@ -335,3 +335,38 @@ def test_a_locked_home_folder_counts_as_empty(
 
     assert done.stdout.startswith("True "), done.stderr
     assert ("CN=client" in done.stdout) == has_certificate
+
+
+@postgresql_only
+@local_only
+@pytest.mark.servers
+async def test_names_verify_ca_for_a_certificate_without_the_host_name(tls_settings: CockroachSettings) -> None:
+    """Managed databases have such certificates. The remedy works."""
+    await migrate(tls_settings)
+    url = Secret(f"postgres://db.example:{tls_settings.hosts[0].rpartition(':')[2]}?hostaddr=127.0.0.1")
+    settings = msgspec.structs.replace(tls_settings, url=url, tls=None)
+
+    (finding,) = (await diagnose(settings)).findings
+    assert '"verify-ca"' in finding.remedy
+
+    findings = (await diagnose(msgspec.structs.replace(settings, tls="verify-ca"))).findings
+    assert {finding.level for finding in findings} == {"ok"}
+
+
+@postgresql_only
+@local_only
+@pytest.mark.parametrize(
+    ("value", "changes"),
+    [
+        ("system", {"tls": "disable"}),
+        ("system", {"url": Secret("postgres:///kvcore?sslmode=disable")}),
+        ("/no/such/ca.crt", {}),
+    ],
+)
+async def test_names_the_variable_that_has_asked_for_tls(
+    shared_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch, value: str, changes: dict[str, Any]
+) -> None:
+    """No setting shows why the connection needs TLS, which this server lacks."""
+    monkeypatch.setenv("PGSSLROOTCERT", value)
+    (finding,) = (await diagnose(msgspec.structs.replace(shared_db, **changes))).findings
+    assert "PGSSLROOTCERT" in finding.remedy
