@@ -36,8 +36,8 @@ class InstallRequest(msgspec.Struct, frozen=True, gc=False):
         entry: The entry.
         lease_id: The id of the caller's lease. Without a matching lease, the entry can only replace an older entry.
         ttl_ms: How long the entry stays in the cache, in milliseconds.
-        accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor. A cache
-            with the capability PINNING pins it, and ignores `ttl_ms`.
+        accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor. The
+            cache pins it, and ignores `ttl_ms`. Only a cache with the capability PINNING gets such an entry.
     """
 
     key: str
@@ -176,25 +176,10 @@ class Cache(Protocol):
         """
 
 
-class AcceptedWrites(Protocol):
-    """The capability ACCEPTED_WRITES of a cache: it shows writes that are still queued.
-
-    With this capability, reads see the writes that are accepted while the store is down. Unless the cache also has
-    PINNING, a node writes each accepted write to the store before it responds, because the cache may lose the entry.
-    """
-
-    async def raise_cache_floor(self, version: Version) -> None:
-        """Raise the cache floor to `version`, unless it is higher already.
-
-        From then on, `install` must skip each `accepted` entry below the floor. A deletion by prefix calls this before
-        it stores the accepted writes of its prefix, so that no older write appears afterwards. A cache may forget the
-        floor after a minute, or lose it as it may lose any slot.
-        """
-        ...
-
-
-class Pinning(AcceptedWrites, Protocol):
+class Pinning(Protocol):
     """The capability PINNING of a cache: it keeps each accepted write until the store has it, and can list these.
+
+    A node queues writes only if its cache has this capability, because other requests could not see them otherwise.
 
     `install` *pins* each `accepted` entry that it puts into a slot. No TTL, no limit and no `clear` removes a pinned
     entry. If there is no room to pin an entry, `install` returns False, and leaves an older pinned entry in its place.
@@ -205,6 +190,15 @@ class Pinning(AcceptedWrites, Protocol):
     notice each such loss before `pinned` leaves the entry out, and then opens a gap with a new id. Nodes do not rely on
     a cache with a gap. They wait until the workers have stored all earlier writes, and then close the gap.
     """
+
+    async def raise_cache_floor(self, version: Version) -> None:
+        """Raise the cache floor to `version`, unless it is higher already.
+
+        From then on, `install` must skip each `accepted` entry below the floor. A deletion by prefix calls this before
+        it stores the accepted writes of its prefix, so that no older write appears afterwards. A cache may forget the
+        floor after a minute, or lose it as it may lose any slot.
+        """
+        ...
 
     async def pinned(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
         """Return the first pinned entries of each range, including tombstones. A range may be empty or reversed.
@@ -217,3 +211,6 @@ class Pinning(AcceptedWrites, Protocol):
     async def close_gap(self, gap: str) -> None:
         """Close the open gap if its id is `gap`. Otherwise do nothing, because the cache has lost data again since."""
         ...
+
+
+AcceptedWrites = Pinning

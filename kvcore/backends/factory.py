@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
-from kvcore.backends.cache import AcceptedWrites, Cache, Pinning
+from kvcore.backends.cache import Cache, Pinning
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import ChangeLog
 from kvcore.backends.identity import IdentityTracker
@@ -120,8 +120,6 @@ class LazyImport(msgspec.Struct, frozen=True):
 def require(backend: Cache | Queue | Store, capability: Literal[Capability.STATUS]) -> Status: ...
 @overload
 def require(backend: Cache | Queue | Store, capability: Literal[Capability.REPORTS]) -> Reports: ...
-@overload
-def require(backend: Cache, capability: Literal[Capability.ACCEPTED_WRITES]) -> AcceptedWrites: ...
 @overload
 def require(backend: Cache, capability: Literal[Capability.PINNING]) -> Pinning: ...
 @overload

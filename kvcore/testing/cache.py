@@ -350,14 +350,14 @@ class CacheConformance(BackendConformance):
 
     # --- accepted writes ---
 
-    @needs(Capability.ACCEPTED_WRITES)
+    @needs(Capability.PINNING)
     async def test_the_floor_stops_older_accepted_entries(self, nodes: Nodes, prefix: str) -> None:
         """Newer ones and fills from the store pass, and a lower floor changes nothing. All nodes have one floor."""
         cache, other = nodes
         cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
         await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
         for number in (5, 3):
-            await require(other, Capability.ACCEPTED_WRITES).raise_cache_floor(version(number))
+            await require(other, Capability.PINNING).raise_cache_floor(version(number))
 
         installs = [
             InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)

@@ -15,7 +15,6 @@ _SUBJECTS: Final = {
     Capability.SHARED: "use by several nodes",
     Capability.STATUS: "the state of connections and servers",
     Capability.REPORTS: "the reports of processes",
-    Capability.ACCEPTED_WRITES: "the cache floor",
     Capability.PINNING: "pinned entries",
     Capability.ADMINISTRATION: "probes and dead letters",
     Capability.LISTING: "listings of keys",

@@ -97,9 +97,7 @@ async def _hang_until_healed(healed: asyncio.Event) -> NoReturn:
 class FakeCache(Cache, Pinning):
     """Slots in a dict. A test evicts an entry by removing it from `slots`, which opens a gap if it was pinned."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.SHARED, Capability.ACCEPTED_WRITES, Capability.PINNING}
-    )
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED, Capability.PINNING})
 
     def __init__(self) -> None:
         self.faults = Faults()

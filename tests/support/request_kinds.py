@@ -24,7 +24,7 @@ class RequestKind(NamedTuple):
 
     def expected_status(self, down: str, *, has_queue: bool, has_cache: bool = True) -> int:
         """Return the status while a tier is down."""
-        if self.served == "by the queue" and has_queue and down != "queue":
+        if self.served == "by the queue" and has_queue and has_cache and down != "queue":
             return 202
         if self.served == "by the cache" and has_cache:
             return 200

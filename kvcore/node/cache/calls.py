@@ -52,16 +52,13 @@ class CacheCalls:
     Attributes:
         tier: The cache.
         exists: False with `cache.backend = "none"`.
-        accepted_writes: The backend if it has the capability ACCEPTED_WRITES, or else None.
-        pinning: The same for the capability PINNING.
+        pinning: The backend if it has the capability PINNING, or else None.
     """
 
     def __init__(self, tier: Tier[Cache], limits: LimitSettings) -> None:
         self.tier = tier
         self.exists = tier.settings.backend != NO_CACHE
-        has_accepted_writes = Capability.ACCEPTED_WRITES in tier.backend.capabilities
-        self.accepted_writes = require(tier.backend, Capability.ACCEPTED_WRITES) if has_accepted_writes else None
-        has_pinning = has_accepted_writes and Capability.PINNING in tier.backend.capabilities
+        has_pinning = Capability.PINNING in tier.backend.capabilities
         self.pinning = require(tier.backend, Capability.PINNING) if has_pinning else None
 
         # Two thirds of a request's time are left for the store.

@@ -5,22 +5,21 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from enum import Enum, auto
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.backends.cache import InstallRequest, ReserveRequest
 from kvcore.backends.store import MAX_READ_BYTES
 from kvcore.errors import KvcoreError, UnavailableError
-from kvcore.model import Entry, Version
+from kvcore.model import Entry
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import LEASE_TTL_MS, WRITER_PREFIX, LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.batcher import Batcher, BatcherFullError
+from kvcore.node.tiers.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 CacheReply = Entry | KvcoreError | None
 """The entry of a key, the error of the cache, or None if the cache has no entry."""
 
@@ -57,9 +56,6 @@ class CacheReader:
             self._read, argument_of=get_key, size_of=len, coalesce=True, observe=self._observe_read
         )
 
-        peek = calls.with_patience("read", backend.read, results_for="first", ignores_open_breaker=True)
-        self._peeks: Batcher[str, Entry | None] = cache.batcher(peek, size_of=len, coalesce=True)
-
         # A read succeeds without its fill. So a fill does not wait for a cache that stalls, and opens no breaker.
         self._reserve = cache.without_breaker().guarded("reserve", backend.reserve, results_for="all")
         self._install = cache.without_breaker().guarded("install", backend.install, results_for="all")
@@ -67,7 +63,6 @@ class CacheReader:
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self.batcher.aclose()
-        await self._peeks.aclose()
 
     def read_first(self, keys: Sequence[str]) -> Awaitable[Sequence[CacheReply]]:
         """Return the replies for the keys, or for the first keys if the values are large.
@@ -80,27 +75,6 @@ class CacheReader:
 
         self._observe_read(len(keys))
         return self._read(keys)
-
-    async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.
-
-        If the cache is down, the result is empty.
-
-        Raises:
-            BatcherFullError: too many requests wait for the cache.
-        """
-        versions: dict[str, Version] = {}
-        async for chunk in self._peeks.stream(keys):
-            for key, entry in chunk:
-                if isinstance(entry, Entry):
-                    versions[key] = entry.version
-                elif isinstance(entry, BatcherFullError):
-                    raise entry
-        return versions
-
-    def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[CacheReply]]:
-        """Like `peek_versions`, but return entries. Stop after `MAX_READ_BYTES`, so that values do not pile up."""
-        return _read_first(self._peeks, keys)
 
     async def fill(
         self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry | KvcoreError]]]
@@ -164,7 +138,7 @@ class CacheReader:
             leases.open.difference_update(entries)
 
 
-async def _read_first(batcher: Batcher[T, Entry | None], keys: Sequence[T]) -> list[CacheReply]:
+async def _read_first(batcher: Batcher[ReadItem, Entry | None], keys: Sequence[ReadItem]) -> list[CacheReply]:
     """Read keys until their values have `MAX_READ_BYTES`."""
     entries: list[CacheReply] = []
     async with aclosing(batcher.stream(keys)) as chunks:

@@ -124,7 +124,7 @@ class CacheRefresher:
         A worker can reject a write before the node that accepted it has installed it. The worker's refresh would then
         find nothing to drop, and the rejected write would stay in the cache.
         """
-        backend = self._calls.accepted_writes
+        backend = self._calls.pinning
         if backend is not None:
             raise_floor = self._calls.tier.guarded("floor", backend.raise_cache_floor, deadline_s=BACKGROUND_DEADLINE_S)
             await raise_floor(just_above(up_to))

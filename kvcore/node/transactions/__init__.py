@@ -8,14 +8,11 @@ For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 
 1. `TransactionPath.run` validates the request, stores the accepted writes of its key (`kvcore.node.writes.backlog`),
    and lets it wait for the next group.
-2. `_commit_group` reserves the key in the cache. The reply has the cached version, which is newer than the stored
-   version if a write of the key has been accepted meanwhile.
+2. `_commit_group` reserves the key in the cache.
 3. The store locks the key, and reads a *snapshot* of it. The committer calls `Evaluation.run` on that snapshot.
-4. If the stored version is older than the cached version, or older than 4, a write may still be queued. The request is
-   then *deferred*: the store catches up with it (`catch_up`), and the request starts again at step 2, once.
-5. If the key has version 4, the evaluation gives the new value a version that sorts directly after 4. If it has another
+4. If the key has version 4, the evaluation gives the new value a version that sorts directly after 4. If it has another
    version, the result is `ConditionFailedError`.
-6. The store commits the new entry. If the request has an idempotency key, the same commit saves its result, so that a
+5. The store commits the new entry. If the request has an idempotency key, the same commit saves its result, so that a
    retry gets that result instead of failing on the version that its first attempt has written (`saved_results`).
-7. The group refreshes the cache, and the node responds. The write never uses the queue.
+6. The group refreshes the cache, and the node responds. The write never uses the queue.
 """

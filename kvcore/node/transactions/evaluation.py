@@ -45,7 +45,7 @@ from kvcore.node.transactions.operations import (
     conditions_error,
     describe_failure,
 )
-from kvcore.node.transactions.pending import UNCOUNTED_BYTES, Deferral, PendingTransaction, value_size
+from kvcore.node.transactions.pending import UNCOUNTED_BYTES, PendingTransaction, value_size
 from kvcore.node.transactions.saved_results import decode_result, encode_result
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_write
@@ -115,7 +115,6 @@ class Evaluation:
         leased_keys: The keys whose leases the group may have.
         now_ms: The time before the store was called. Expiry is compared with this time, so that a key does not expire
             merely because the store was slow.
-        may_have_backlog: Some node may queue writes, so a version that the store lacks may belong to a queued write.
     """
 
     _json: JsonWork  # set for each request that needs values
@@ -128,7 +127,6 @@ class Evaluation:
         leased_keys: Container[str],
         *,
         now_ms: int,
-        may_have_backlog: bool,
         limits: Limits,
         checks: WriteChecks | None,
     ) -> None:
@@ -138,7 +136,6 @@ class Evaluation:
         self._cached = cached
         self._leased_keys = leased_keys
         self._now_ms = now_ms
-        self._may_have_backlog = may_have_backlog
         self._validator = EntryValidator(limits)  # the node's validator is not safe to use from another thread
         self._max_parsed_bytes = max_parsed_bytes(limits.max_value_bytes)
         self._checks = checks
@@ -164,14 +161,14 @@ class Evaluation:
             if entry and entry.version < fence and not entry.is_live(builder.now_ms):
                 self._current[key] = Entry(entry.version)  # a tombstone
 
-    def run(self, builder: CommitBuilder) -> list[TransactionResult | Deferral]:
+    def run(self, builder: CommitBuilder) -> list[TransactionResult]:
         """Run the requests in order on the snapshot of `builder`, fill the builder, and return the results.
 
         The group ends when it reaches its limit of values, of parsed JSON or of time. The other requests get no result.
         """
         self._begin(builder)
         loop_time = self._loop.time()
-        results: list[TransactionResult | Deferral] = []
+        results: list[TransactionResult] = []
         group_bytes = parsed_bytes = 0
 
         # Versions get `builder.now_ms`, which is from before this check: see `kvcore.node.requester`.
@@ -225,7 +222,7 @@ class Evaluation:
         self._request_bytes += value_size(entry)
         return entry
 
-    def _replay_or_run(self, pending: PendingTransaction) -> TransactionResult | Deferral:
+    def _replay_or_run(self, pending: PendingTransaction) -> TransactionResult:
         """Return the saved result of a request, or run it and save its result."""
         saved = self._saved_result(pending.digest) if pending.digest else None
         if saved:
@@ -237,10 +234,6 @@ class Evaluation:
             if overload:
                 return overload.after(may_have_applied=True)  # the first attempt was committed
             return first_result
-
-        deferral = self._find_deferral(pending) if pending.may_defer else None
-        if deferral:
-            return deferral
 
         try:
             result = pending.refusal or self._run_request(pending)
@@ -274,33 +267,6 @@ class Evaluation:
         self._returned_bytes[claim] = own_bytes + size_bytes
         self._all_returned_bytes += size_bytes
         return None
-
-    def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
-        """Return a deferral if the snapshot lacks accepted writes that a request must see, and otherwise None."""
-        # Writes of a key with a history are normally never queued. But a node with other `history.prefixes` may have
-        # queued one, and the history must record that write before even a blind write replaces it.
-        keys = pending.read_keys.union(pending.history_keys) if pending.history_keys else pending.read_keys
-        cached: dict[str, Version] = {}
-        for key in keys:
-            if key in self._cached and self._is_unstored(key, self._cached[key]):
-                cached[key] = self._cached[key]
-
-        # A condition can name a version that the store lacks because its write is still queued.
-        expected: dict[str, Version] = {}
-        if self._may_have_backlog:
-            for operation in pending.operations:
-                if isinstance(operation, Get) or not operation.condition:
-                    continue
-                version = operation.condition.version
-                if version and self._is_unstored(operation.key, version):
-                    expected[operation.key] = version
-
-        return Deferral(cached, expected) if cached or expected else None
-
-    def _is_unstored(self, key: str, version: Version) -> bool:
-        """Return True if a version is newer than the stored version, or than the purge horizon if the key has none."""
-        entry = self._current.get(key)
-        return version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from kvcore.backends.operations import Get, Patch, TransactionRequest, Write
 from kvcore.errors import RequestError
-from kvcore.model import ZERO, Entry, Version
+from kvcore.model import Entry
 from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import get_requester
@@ -24,24 +24,6 @@ UNCOUNTED_BYTES: Final = 1024
 TransactedItem = WriteItem | PatchItem | TransactionItem
 
 
-class Deferral(msgspec.Struct, frozen=True):
-    """A request cannot run yet, because the store must first catch up with accepted writes that the request must see.
-
-    Attributes:
-        cached: The versions of these writes in the cache, by key.
-        expected: The versions that the request's conditions name and the store lacks. They may be in the queue, even if
-            the cache has lost them.
-    """
-
-    cached: Mapping[str, Version]
-    expected: Mapping[str, Version]
-
-    @property
-    def needs_workers(self) -> bool:
-        """Whether a condition names a version that the cache lacks too, so that only a worker can still store it."""
-        return any(version > self.cached.get(key, ZERO) for key, version in self.expected.items())
-
-
 class ResponseBudget(msgspec.Struct):
     """How many bytes of values the requests that share one response may still return.
 
@@ -52,7 +34,7 @@ class ResponseBudget(msgspec.Struct):
     remaining_bytes: float
     claim: MemoryClaim | None
 
-    def charge(self, item: TransactedItem, result: TransactionResult | Deferral) -> None:
+    def charge(self, item: TransactedItem, result: TransactionResult) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list):
             size_bytes = sum(map(value_size, result))
@@ -73,9 +55,6 @@ class PendingTransaction:
         fingerprint: Tells a retry from another request with the same idempotency key.
         deadline_at: The time of the event loop after which the request must not start.
         is_batch: The client has sent a list of operations, so error messages name the index of the operation.
-        deferral: What the store must catch up with before the request runs again, if anything.
-        may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
-            accepted writes that the cache had when the request began.
         is_heavy: The request is committed apart from single small writes, with longer deadlines: see `HEAVY_BYTES`.
         in_doubt: An earlier attempt of this node may have been committed.
         may_have_run: An evaluation has reached the request: see `withdraw`.
@@ -111,8 +90,6 @@ class PendingTransaction:
         self.is_batch = is_batch
 
         self.refusal: RequestError | None = None
-        self.deferral: Deferral | None = None
-        self.may_defer = True
         self.reads_replaced = True
         self.in_doubt = self.may_have_run = False
 

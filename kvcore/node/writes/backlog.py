@@ -8,17 +8,16 @@ first. Every request that reads the store first lets `Backlog` bring the store u
 * If the cache is unreachable or has a gap, it cannot say what is queued. The request then waits for the workers
   (`drain`), and fails if they take too long. That the invalidator does not trust the cache is no such reason, because
   clearing the cache keeps the pins.
-* If there is no cache, or it cannot pin, a node stores each accepted write before it responds, unless the store is
-  down. So requests wait for the workers only after an outage of the store, and after the start of the process.
+* If there is no cache, or it cannot pin, nodes queue no writes. But earlier processes may have done so, and therefore
+  requests wait for the workers until this process has seen the queue drained once.
 
 The cache must be asked before the store is read. Otherwise a worker could store and unpin a write between the two.
 """
 
 import asyncio
 import logging
-import math
 from collections.abc import Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final
 
 from kvcore.backends.capabilities import Capability
@@ -32,7 +31,6 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.pins import CachePins
 from kvcore.node.clock import HybridClock
 from kvcore.node.tiers.batcher import BatcherFullError
-from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.direct import DirectWriter
@@ -46,8 +44,6 @@ _MAX_RANGES: Final = 2000
 """One caller must not fill the waiting list of the cache, for example with the prefixes of all watchers."""
 _CHECK_INTERVAL_S: Final = 0.5
 _SWEEP_INTERVAL_S: Final = 10.0
-_OUTAGE_MARGIN_S: Final = 3.0
-"""For this long after an outage of the store, other nodes may still accept writes that they do not store."""
 
 
 class Backlog:
@@ -81,25 +77,28 @@ class Backlog:
         self._cache = cache
         self._pins = cache.pins if self.may_exist else None
         self._drain = None if queue is None else QueueDrain(queue, clock)
-        self._write_breaker = store.write_breaker
         self._direct_writer = direct_writer
         self._now_s = asyncio.get_running_loop().time
-        self._outage_until: float | None = None  # None: no outage since the start
 
     async def aclose(self) -> None:
         """Stop waiting for the workers."""
         if self._drain is not None:
             await self._drain.aclose()
 
-    async def store_keys(self, keys: Iterable[str], *, inline: bool = False) -> None:
-        """Store the accepted writes of these keys. For `inline`, see `Batcher.stream`."""
+    async def store_keys(self, keys: Iterable[str], *, inline: bool = False, pinned_only: bool = False) -> None:
+        """Store the accepted writes of these keys. See `store_ranges`."""
         if self._pins is not None or self._drain is not None:
-            await self.store_ranges([KeyRange.only(key) for key in keys], inline=inline)
+            await self.store_ranges([KeyRange.only(key) for key in keys], inline=inline, pinned_only=pinned_only)
 
-    async def store_ranges(self, ranges: Sequence[KeyRange], *, inline: bool = False) -> None:
-        """Store all accepted writes in these ranges."""
+    async def store_ranges(
+        self, ranges: Sequence[KeyRange], *, inline: bool = False, pinned_only: bool = False
+    ) -> None:
+        """Store all accepted writes in these ranges.
+
+        For `inline`, see `Batcher.stream`. With `pinned_only`, leave out the writes that the cache may have lost.
+        """
         while ranges:
-            last_keys = await self._store_pages(ranges[:_MAX_RANGES], inline=inline)
+            last_keys = await self._store_pages(ranges[:_MAX_RANGES], inline=inline, pinned_only=pinned_only)
             rests = (key_range.after(key) for key_range, key in last_keys.items())
             ranges = [*(rest for rest in rests if not rest.is_empty), *ranges[_MAX_RANGES:]]
 
@@ -107,14 +106,14 @@ class Backlog:
         """Store the first accepted writes in a range. If more may follow, return the key of the last stored write."""
         return (await self._store_pages([key_range], inline=True)).get(key_range) if self.may_exist else None
 
-    def record_outage(self) -> None:
-        """Note that the store is down, so a node without pins may accept writes that it cannot find again."""
-        self._outage_until = self._now_s() + _OUTAGE_MARGIN_S
-
-    async def _store_pages(self, ranges: Sequence[KeyRange], *, inline: bool) -> dict[KeyRange, str]:
+    async def _store_pages(
+        self, ranges: Sequence[KeyRange], *, inline: bool, pinned_only: bool = False
+    ) -> dict[KeyRange, str]:
         """Store a page of each range. Return the last key of each page after which more may follow."""
+        drain = None if pinned_only else self._drain
         if self._pins is None:
-            await self._wait_without_pins()
+            if drain is not None and not drain.has_drained:
+                await self.wait_for_workers()
             return {}
 
         last_keys: dict[KeyRange, str] = {}
@@ -124,7 +123,7 @@ class Backlog:
                 for key_range, page in chunk:
                     if isinstance(page, BatcherFullError):
                         raise page
-                    if self._drain is not None and (isinstance(page, KvcoreError) or page.gap):
+                    if drain is not None and (isinstance(page, KvcoreError) or page.gap):
                         await self.wait_for_workers()
                         return {}
 
@@ -148,13 +147,6 @@ class Backlog:
                 await self.wait_for_workers()
                 await self._cache.refresher.invalidate((write.key, just_above(write.version)) for write in rejected)
 
-    async def _wait_without_pins(self) -> None:
-        if self._drain is None:
-            return
-        has_just_started = self._drain.drained_at == -math.inf
-        if has_just_started or (self._outage_until is not None and self._drain.drained_at <= self._outage_until):
-            await self.wait_for_workers()
-
     async def wait_for_workers(self) -> None:
         """Wait until the workers have stored all writes that were acknowledged before this call."""
         if self._drain is None:
@@ -171,11 +163,8 @@ class Backlog:
             message = f"{reason}: the workers have not stored them within {self._wait_s:g} s, see `kvctl status`"
             raise UnavailableError(message, outcome="not-applied") from None
         except UnavailableError as error:
-            # Without pins, only an outage of the store leaves writes unstored. If this process has seen none, the
-            # loss of the queue alone must not fail its requests.
-            if self._pins is not None or self._outage_until is not None:
-                message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
-                raise UnavailableError(message, outcome="not-applied") from error
+            message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
+            raise UnavailableError(message, outcome="not-applied") from error
 
     # --- in the background --------------------------------------------------------------------------------------------
 
@@ -189,8 +178,8 @@ class Backlog:
                     if self._now_s() >= sweep_at:
                         sweep_at = self._now_s() + _SWEEP_INTERVAL_S
                         await self._sweep(self._pins)
-                else:
-                    await self._watch_store()
+                elif self._drain is not None and not self._drain.has_drained:
+                    await self._drain.wait()
             except UnavailableError as error:
                 logger.debug("could not catch up with the queue: %s", error)
 
@@ -212,12 +201,3 @@ class Backlog:
         if (await pins.read_page(KeyRange())).entries:
             await self.wait_for_workers()
             await self.store_ranges([KeyRange()])
-
-    async def _watch_store(self) -> None:
-        """Notice an outage of the store even without requests, because other nodes may accept writes meanwhile."""
-        with suppress(UnavailableError):
-            await self._cache.store_probe.check()
-        if self._cache.store_probe.is_down or self._write_breaker.state is not BreakerState.CLOSED:
-            self.record_outage()
-        elif self._outage_until is None or self._now_s() > self._outage_until:
-            await self._wait_without_pins()

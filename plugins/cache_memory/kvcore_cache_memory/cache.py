@@ -64,7 +64,7 @@ class MemoryCache(Cache, Pinning):
     Each write frees up to two expired slots.
     """
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ACCEPTED_WRITES, Capability.PINNING})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.PINNING})
     in_process: ClassVar[bool] = True
 
     def __init__(self, settings: MemoryCacheSettings, *, clock_s: Callable[[], float] = time.monotonic) -> None:

@@ -15,7 +15,6 @@ CAPABILITIES = frozenset(
         Capability.STATUS,
         Capability.REPORTS,
         Capability.IDENTITY,
-        Capability.ACCEPTED_WRITES,
         Capability.PINNING,
     }
 )

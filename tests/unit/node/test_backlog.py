@@ -8,8 +8,8 @@ import pytest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import ABSENT, Get, Patch, Write
-from kvcore.config.settings import CacheSettings
-from kvcore.errors import ConditionFailedError, UnavailableError, unwrap
+from kvcore.config.settings import CacheSettings, HistorySettings
+from kvcore.errors import UnavailableError, unwrap
 from kvcore.model import Entry, Mutation
 from kvcore.node.cache.no_cache import NoCache
 from kvcore.node.prefixes.folders import FolderRequest
@@ -57,7 +57,7 @@ each_request = pytest.mark.parametrize(
 
 
 class EvictingCache(FakeCache):
-    """It shows accepted writes, but makes no promise to keep them."""
+    """It cannot pin accepted writes."""
 
     capabilities = FakeCache.capabilities - {Capability.PINNING}
 
@@ -123,7 +123,8 @@ async def test_a_cache_that_cannot_pin_only_makes_writes_slower(request_value):
     service = cluster.node(cache=(cache := EvictingCache()))
     async with running_backlog(service):
         await service.batch.backlog.started.wait()
-        await accept_a_write(service)
+        await service.put("a/1", b"1")
+        assert await write_status(service.put("a/1", b"111", ack="accepted")) == "stored"
         cache.slots.clear()
         cluster.fail(queue="before")
         assert await request_value(service) == b"111"
@@ -353,48 +354,56 @@ async def test_overlapping_writes_of_a_new_key_are_accepted_while_the_store_is_d
     assert await asyncio.gather(*(write_status(node.put("a/1", b"1")) for node in nodes)) == ["accepted"] * 3
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_blind_write_with_a_history_does_not_wait_for_the_workers(is_lost):
+    """It records the write that a node without that history has queued, if the cache still has it."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/1", b"1")
+    if is_lost:
+        cluster.cache.slots.clear()
+    cluster.settings = make_settings(history=HistorySettings(prefixes=("a/",)))
+    service = cluster.node()
+
+    started_at = asyncio.get_running_loop().time()
+    assert await write_status(service.put("a/1", b"22")) == "stored"
+    assert asyncio.get_running_loop().time() == started_at
+
+    cluster.cache.gap = ""
+    assert len(await service.batch.versions.list("a/1")) == (1 if is_lost else 2)
+
+
 class TestWithoutACache:
-    """Such a node stores each accepted write before it responds, unless the store is down."""
+    """Such a node queues no write, but earlier processes may have."""
 
     @pytest.fixture
     async def cluster(self):
         return FakeCluster(settings=make_settings(cache=CacheSettings(backend="none")))
 
-    async def test_needs_no_worker_while_the_store_works(self, cluster):
-        """The queue was empty at the start."""
+    async def test_stores_each_write(self, cluster):
+        """If the store refuses it, no other node could see the write, so it is not acknowledged."""
         service = cluster.node(cache=NoCache())
-        async with running_backlog(service):
-            await service.batch.backlog.started.wait()
-            await accept_a_write(service)
-            assert await increment(service) == b"111"
+        assert await write_status(service.put("a/1", b"1", ack="accepted")) == "stored"
 
-    async def test_needs_no_queue_at_its_start(self, cluster):
-        """The loss of the queue alone fails no request."""
+        cluster.fail(store="before")
+        assert await write_status(service.put("a/1", b"111", ack="accepted")) == "not-applied"
+        assert not cluster.queue.waiting["writes"]
+
+    async def test_needs_the_queue_only_until_it_has_seen_it_drained(self, cluster):
+        """A queue that does not respond may have writes."""
         cluster.fail(queue="before")
         service = cluster.node(cache=NoCache())
-        assert await write_status(service.put("a/1", b"1", condition=ABSENT)) == "stored"
+        async with running_backlog(service):
+            assert await write_status(service.put("a/1", b"1", condition=ABSENT)) == "not-applied"
+            cluster.heal()
+            await asyncio.sleep(1)
+            cluster.fail(queue="before")
+            assert await write_status(service.put("a/1", b"1", condition=ABSENT)) == "stored"
 
     async def test_waits_for_the_writes_of_an_earlier_process(self, cluster):
-        """That process has accepted them while the store was down."""
+        """That process had a cache, or was of a release that queued writes without one."""
         await cluster.queue.publish("writes", [Mutation("a/1", Entry(version(1), b"111"))])
         service = cluster.node(cache=NoCache())
         with pytest.raises(UnavailableError, match="the workers have not stored"):
             await increment(service)
-
-    async def test_every_node_waits_for_the_workers_after_an_outage(self, cluster):
-        """Even a node that had no request during the outage."""
-        writer, idle = cluster.node(cache=NoCache()), cluster.node(cache=NoCache())
-        async with running_backlog(writer), running_backlog(idle):
-            await asyncio.sleep(1)
-            cluster.fail(store="before")
-            assert await write_status(writer.put("a/1", b"111")) == "accepted"
-            await asyncio.sleep(1)
-            cluster.heal()
-            await asyncio.sleep(10)
-
-            for service in (writer, idle):
-                with pytest.raises(UnavailableError, match="the workers have not stored"):
-                    await service.put("a/1", b"2", condition=ABSENT)
-            async with cluster.run_worker():
-                with pytest.raises(ConditionFailedError):
-                    await idle.put("a/1", b"2", condition=ABSENT)
+        async with cluster.run_worker():
+            assert await increment(service) == b"111"

@@ -108,18 +108,13 @@ async def test_a_transaction_does_not_cancel_the_fill_of_a_key_that_it_only_read
     assert (await read).entry == cluster.cache.slot("key") == cluster.store.entries["key"]
 
 
-@pytest.mark.parametrize("shows_accepted_writes", [True, False])
-async def test_an_accepted_write_that_no_tier_can_show_leaves_no_lease(shows_accepted_writes: bool) -> None:
-    """The store is down, and either the reply to `reserve` is lost, or the cache takes no accepted writes."""
+async def test_an_accepted_write_that_no_tier_can_show_leaves_no_lease() -> None:
+    """The store is down, and the reply to `reserve` is lost."""
     cluster = FakeCluster()
     cluster.invalidators[0].cancel()
-    if shows_accepted_writes:
-        cluster.cache.faults.planned.append("after")
-    else:
-        cluster.cache.capabilities = frozenset()  # type: ignore[misc]  # only this cache
+    cluster.cache.faults.planned.append("after")
     cluster.fail(store="before")
-    status = await write_status(cluster.node().put("key", b"1", ack="accepted"))
-    assert status == ("unknown" if shows_accepted_writes else "accepted")
+    assert await write_status(cluster.node().put("key", b"1", ack="accepted")) == "unknown"
     assert await leased_keys(cluster) == []
 
 

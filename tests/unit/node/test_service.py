@@ -376,14 +376,14 @@ async def test_a_condition_on_an_evicted_accepted_write_waits_for_the_worker(ide
 
 @pytest.mark.parametrize("with_queue", [True, False])
 async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue: bool) -> None:
-    """The node waits for it briefly. A node without a queue waits too, because another node may have one."""
+    """The cache has no gap, so that version cannot be queued, and the node does not wait for it."""
     cluster = FakeCluster(with_queue=with_queue)
     await cluster.service.put("key", b"1", ack="stored")
     other_write = await cluster.service.put("other", b"1", ack="stored")
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(ConditionFailedError):
         await cluster.service.put("key", b"2", condition=Condition(other_write.version))
-    assert asyncio.get_running_loop().time() - started_at == pytest.approx(0.5, abs=0.01)
+    assert asyncio.get_running_loop().time() == started_at
 
 
 @pytest.mark.parametrize(
