@@ -9,16 +9,20 @@ if it cannot decode the values. The rows still pass the store's wrappers, becaus
 A process checks the rows once, before its first use of any tier. If its store is down at the start, the `Gate` keeps
 all calls out until the check has passed. A process that serves is never stopped, so that an operator can add tokens or
 a queue to one node after the other. It only keeps the rows up to date: if one node gives the tokens up while another
-node still uses them, that other node writes the row again.
+node still uses them, that other node writes the row again. The first node then follows the reports of the cluster view,
+and deletes the row once no running process reports that dependency.
 """
 
 import asyncio
 import logging
+import shlex
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
+
+import msgspec
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.dependency import Dependency, DependencyState
@@ -34,10 +38,13 @@ from kvcore.model import DEPENDENCY_ROWS, TOKENS_ROW, Entry, Mutation
 from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.auth.token_row import decode_row
 from kvcore.node.clock import HybridClock
+from kvcore.node.cluster.report import Report
+from kvcore.node.cluster.reporter import GONE_AFTER_S
 from kvcore.node.tiers.gate import Gate
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.registry import PluginRegistry
+from kvcore.wire.decoding import json_decoder
 
 logger = logging.getLogger(__name__)
 
@@ -111,6 +118,43 @@ def _is_default(resolved: ResolvedSettings, setting: str) -> bool:
     return resolved.sources[setting].startswith(("profile ", "default "))
 
 
+async def list_remembered(store: Store, known_names: Collection[str]) -> set[str]:
+    """Return the names of what a store remembers. A store that cannot list keys shows only those of `known_names`."""
+    if Capability.LISTING not in store.capabilities:
+        return set(await _read_rows(store, sorted(known_names)))
+
+    page = await require(store, Capability.LISTING).scan(KeyRange().with_prefix(DEPENDENCY_ROWS), _MAX_ROWS)
+    return {item.key.removeprefix(DEPENDENCY_ROWS) for item in page.items}
+
+
+async def write_rows(store: Store, changes: Mapping[str, bool]) -> None:
+    """Let a store remember the names with True, and forget those with False."""
+    keys = sorted(DEPENDENCY_ROWS + name for name in changes)
+    await store.transact(Transaction(keys=keys, value_keys=frozenset(), max_bytes=0), partial(_build_commit, changes))
+
+
+async def _read_rows(store: Store, names: Sequence[str]) -> dict[str, Entry]:
+    """Return the rows that exist, by the name of their dependency."""
+    entries = await store.get([DEPENDENCY_ROWS + name for name in names])
+    return {name: entry for name, entry in zip(names, entries, strict=True) if entry and entry.value is not None}
+
+
+async def _find_unused(store: Store, names: set[str]) -> set[str]:
+    """Return those of the names that no running process reports. A report that does not say counts for all names."""
+    unused = set(names)
+    for saved in await require(store, Capability.REPORTS).reports():
+        if saved.age_ms > 1000 * GONE_AFTER_S:
+            continue
+
+        try:
+            report = json_decoder(Report).decode(saved.data)
+        except msgspec.DecodeError:
+            return set()
+        if report.status != "stopped":
+            unused -= names if report.dependencies is None else set(report.dependencies)
+    return unused
+
+
 class DependencyGuard:
     """Closes the gate of a process, opens it if the process has all that the store depends on, and keeps the rows.
 
@@ -132,7 +176,7 @@ class DependencyGuard:
         ungated.gate = Gate()
         self._read = ungated.guarded("read_dependencies", _call, deadline_s=PAGE_DEADLINE_S)
         self._inspect = ungated.guarded("inspect", _call, deadline_s=_INSPECTION_DEADLINE_S)
-        self._write = ungated.guarded("write_dependencies", self._store.transact, deadline_s=PAGE_DEADLINE_S)
+        self._write = ungated.guarded("write_dependencies", _call, deadline_s=PAGE_DEADLINE_S)
         self._turn = asyncio.Lock()
         self._has_started = False
         self._saved_states: Mapping[str, DependencyState] = {}
@@ -154,7 +198,7 @@ class DependencyGuard:
                 return True
 
             try:
-                refusals = await self._find_refusals()
+                refusals = await self.find_refusals()
             except UnavailableError as error:
                 if not self._gate.is_refused:
                     self._gate.close(str(error))
@@ -181,14 +225,21 @@ class DependencyGuard:
         if self._saved_states and self._get_states() != self._saved_states:
             await self._update()
 
+    def list_used(self) -> list[str]:
+        """Return the names of the dependencies that this process uses."""
+        return [name for name, state in self._get_states().items() if state == "used"]
+
     def _get_states(self) -> dict[str, DependencyState]:
         return {dependency.name: dependency.get_state() for dependency in self._dependencies}
 
-    async def _find_refusals(self) -> list[str]:
-        """Return why the process must not serve. Damage is passed over, because it costs only what is damaged."""
+    async def find_refusals(self) -> list[str]:
+        """Return why the process must not serve. Damage is passed over, because it costs only what is damaged.
+
+        This only reads the store, so `kvctl doctor` can call it too.
+        """
         remembered: set[str] = set()
         with suppress(DamagedStoreError):
-            remembered = await self._read(self._list_names)
+            remembered = await self._read(partial(list_remembered, self._store, self._known_names))
 
         refusals = []
         for dependency in self._dependencies:
@@ -201,24 +252,11 @@ class DependencyGuard:
 
         refusals += [
             f"this store depends on {name!r}, but no installed plugin provides that. Install the plugin again."
-            " To do without it, first turn it off in the way that its guide describes"
+            " To do without it, first turn it off in the way that its guide describes. If it can no longer be installed,"
+            f" run `kvctl store forget {shlex.quote(name)}` with the same settings"
             for name in sorted(remembered - self._known_names)
         ]
         return list(filter(None, refusals))
-
-    async def _list_names(self) -> set[str]:
-        """Return what the store remembers. A store that cannot list keys shows only the names that are known here."""
-        if Capability.LISTING not in self._store.capabilities:
-            return set(await self._read_rows(sorted(self._known_names)))
-
-        listing = require(self._store, Capability.LISTING)
-        page = await listing.scan(KeyRange().with_prefix(DEPENDENCY_ROWS), _MAX_ROWS)
-        return {item.key.removeprefix(DEPENDENCY_ROWS) for item in page.items}
-
-    async def _read_rows(self, names: Sequence[str]) -> dict[str, Entry]:
-        """Return the rows that exist, by the name of their dependency."""
-        entries = await self._store.get([DEPENDENCY_ROWS + name for name in names])
-        return {name: entry for name, entry in zip(names, entries, strict=True) if entry and entry.value is not None}
 
     async def _update(self) -> None:
         """Let the rows follow the states. A store that takes no writes does not keep the process from serving."""
@@ -230,9 +268,7 @@ class DependencyGuard:
             try:
                 changes = await self._find_changes(states)
                 if changes:
-                    keys = sorted(DEPENDENCY_ROWS + name for name in changes)
-                    transaction = Transaction(keys=keys, value_keys=frozenset(), max_bytes=0)
-                    await self._write(transaction, partial(_build_commit, changes))
+                    await self._write(partial(write_rows, self._store, changes))
             except KvcoreError as error:
                 if not self._is_failing and states != self._saved_states:
                     logger.warning("cannot record what the store depends on, trying again: %s", error)
@@ -245,18 +281,25 @@ class DependencyGuard:
         """Return the names whose rows must change, each with True to write the row or False to delete it.
 
         A process deletes a row, or replaces one that it cannot decode, only once for each new state. Otherwise two
-        processes that disagree would overwrite each other every second.
+        processes that disagree would overwrite each other every second. If such a row comes back, it is deleted again
+        only when the reports show that its last user has stopped.
         """
         new = {name for name, state in states.items() if state != self._saved_states.get(name)}
         used = {name for name, state in states.items() if state == "used"}
-        given_up = {name for name in new if states[name] == "given-up"}
+        has_reports = Capability.REPORTS in self._store.capabilities
+        given_up = {name for name in (states if has_reports else new) if states[name] == "given-up"}
         if not (used or given_up):
             return {}
 
-        rows = await self._read(partial(self._read_rows, sorted(used | given_up)))
+        rows = await self._read(partial(_read_rows, self._store, sorted(used | given_up)))
         unreadable = {name for name, entry in rows.items() if find_unreadable(name, entry)}
         to_write = (used - rows.keys()) | (used & new & unreadable)
-        return dict.fromkeys(to_write, True) | dict.fromkeys(given_up & rows.keys(), False)
+
+        to_delete = given_up & new & rows.keys()
+        returned = (given_up - new) & rows.keys()
+        if returned:
+            to_delete |= await self._read(partial(_find_unused, self._store, returned))
+        return dict.fromkeys(to_write, True) | dict.fromkeys(to_delete, False)
 
 
 async def _call(read: Callable[[], Awaitable[Any]]) -> Any:

@@ -86,6 +86,7 @@ class Instance:
             get_phase=lambda: self.phase,
             has_worker=self.role == "worker" or self.settings.worker.in_node,
             lacks_memory=lambda: bool(self.memory.problem),
+            list_dependencies=components.dependencies.list_used,
         )
 
     @property

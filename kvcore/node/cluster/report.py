@@ -44,6 +44,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     `problems` are sentences for people. Code reads `faults` instead: see `kvcore.node.cluster.causes.find_faults`.
     `faults` is None if it is unknown, because the process runs 0.3 or has no result of a health check.
+
+    `dependencies` names those that the process uses: see `kvcore.node.dependencies`. It is None up to release 0.6.
     """
 
     id: str
@@ -61,6 +63,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     has_queue: bool = False
     has_worker: bool = False
     scheme: str = "http"
+    dependencies: tuple[str, ...] | None = None
     store_wrappers: dict[str, str] = {}
     tokens: dict[str, TokenCounts] = {}
 

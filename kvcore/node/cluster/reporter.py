@@ -5,7 +5,7 @@ import logging
 import math
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -68,6 +68,7 @@ class Reporter:
         get_phase: Returns "starting", "ready" or "draining".
         has_worker: Whether the process is a worker, or a node that runs one.
         lacks_memory: Returns True while the memory budget is exhausted.
+        list_dependencies: Returns the names of the store's dependencies that the process uses.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class Reporter:
         get_phase: Callable[[], str],
         has_worker: bool = False,
         lacks_memory: Callable[[], bool] = lambda: False,
+        list_dependencies: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self.process_id = process_id
         self.health = SharedCall(check_health)
@@ -95,6 +97,7 @@ class Reporter:
         self._get_phase = get_phase
         self._has_worker = has_worker
         self._lacks_memory = lacks_memory
+        self._list_dependencies = list_dependencies
 
         self._host = self.address = socket.gethostname()
         self._scheme = "http"
@@ -218,6 +221,7 @@ class Reporter:
             tokens=self._token_usage.busiest(),
             has_queue="queue" in self._tiers,
             has_worker=self._has_worker,
+            dependencies=tuple(self._list_dependencies()),
             store_wrappers={
                 wrapper.name: wrapper.describe() for wrapper in iter_wrappers(self._tiers["store"].backend)
             },

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
 from kvcore.http.app import build_app
 from kvcore.model import DEPENDENCY_ROWS, RESERVED_PREFIX
+from kvcore.node.cluster.report import Report
 from kvcore.node.instance import Node
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.plugin import Capability, Dependency, DependencyState, hookimpl
 from tests.support.fake_plugins import FakePlugin, FakeStore, fake_plugins
 from tests.support.tokens import bearer, new_token, write_token_file
+from tests.unit.node.test_cluster import Server as ReportKeeper
 
 OPERATOR = new_token()
 QUEUE = {"queue.backend": "fake", "worker.in_node": "true"}
@@ -165,6 +169,51 @@ async def test_a_running_node_keeps_what_another_gives_up(tokens: dict[str, str]
     async with serve(tokens), serve({"auth.mode": "none"}):
         await asyncio.sleep(5)
         assert "auth.file" in await start({})
+
+
+@pytest.fixture
+def reports(monkeypatch: pytest.MonkeyPatch) -> ReportKeeper:
+    """Give the store the capability REPORTS."""
+    keeper = ReportKeeper()
+    monkeypatch.setattr(FakeStore, "capabilities", FakeStore.capabilities | {Capability.REPORTS})
+    for name in ("save_report", "reports", "purge_reports"):
+        monkeypatch.setattr(FakeStore, name, getattr(keeper, name), raising=False)
+    return keeper
+
+
+@pytest.mark.parametrize("last_user", ["stops", "crashes", "is of release 0.6"])
+async def test_a_store_forgets_what_was_given_up_after_its_last_user(
+    store: FakeStore, reports: ReportKeeper, last_user: str
+) -> None:
+    """The new node starts before the old one stops. Until then, the store remembers the queue at every moment."""
+    async with AsyncExitStack() as old:
+        node, _ = await old.enter_async_context(serve(QUEUE))
+        if last_user == "crashes":
+            node.reporter._build_report = partial(report_as_running, node.reporter._build_report)
+        elif last_user == "is of release 0.6":
+            node.reporter._build_report = partial(report_without_dependencies, node.reporter._build_report)
+
+        async with serve({"queue": "none"}):
+            await asyncio.sleep(3)
+            row = store.entries[DEPENDENCY_ROWS + "queue"]
+            await asyncio.sleep(60)
+            assert store.entries[DEPENDENCY_ROWS + "queue"] == row
+            assert row.value is not None
+
+            await old.aclose()
+            await asyncio.sleep(12 if last_user == "crashes" else 2)
+
+    assert await start({}) == ""
+
+
+def report_as_running(build: Callable[..., Report], _: str, *arguments: Any, **options: Any) -> Report:
+    """Return a report that never says "stopped"."""
+    return build("healthy", *arguments, **options)
+
+
+def report_without_dependencies(build: Callable[..., Report], *arguments: Any, **options: Any) -> Report:
+    """Return a report as release 0.6 writes it."""
+    return replace(build(*arguments, **options), dependencies=None)
 
 
 async def test_a_running_node_is_not_stopped(tokens: dict[str, str]) -> None:
