@@ -2,16 +2,17 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Literal
 
 from redis import exceptions
 from redis.asyncio import Redis
 
-from kvcore.plugin import Diagnosis, Finding, SettingsError
+from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbidden
-from kvcore_cache_redis.master import check_commands
+from kvcore_cache_redis.master import check_commands, read_saved_identity
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 _Info = Mapping[str, Any]
@@ -51,19 +52,9 @@ async def diagnose(settings: RedisSettings) -> Diagnosis:
         remedy = "correct the settings in [cache.redis]"
         return Diagnosis(findings=[Finding(level="error", subject="settings", summary=str(error), remedy=remedy)])
 
-    examinations = await asyncio.gather(
-        *(
-            _examine("Sentinel", address, sentinel_connector, settings, _check_sentinel)
-            for address in settings.sentinel_addresses
-        )
-    )
-
-    if settings.parsed_url is not None:
-        masters = {settings.parsed_url.address}
-        replicas = set[Address]()
-    else:
-        masters = {examination.master for examination in examinations if examination.master is not None}
-        replicas = {replica for examination in examinations for replica in examination.replicas} - masters
+    examinations, masters = await _find_masters(sentinel_connector, settings)
+    replicas = {replica for examination in examinations for replica in examination.replicas} - masters
+    if settings.parsed_url is None:
         examinations.append(_compare_sentinels(examinations, settings))
 
     examinations += await asyncio.gather(
@@ -79,6 +70,34 @@ async def diagnose(settings: RedisSettings) -> Diagnosis:
             if examination.ahead_ms is not None
         },
     )
+
+
+@asynccontextmanager
+async def inspect(settings: RedisSettings, tracker: IdentityTracker) -> AsyncIterator[None]:
+    """Pass the identity that the master has saved for the store to `tracker`: see `BackendFactory.inspect`."""
+
+    async def compare(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:
+        saved = tracker.newest and await read_saved_identity(client, settings.namespace, tracker.newest.id)
+        if saved:
+            tracker.observe(saved)
+
+    _, masters = await _find_masters(Connector(settings, to_sentinels=True), settings)
+    for address in masters:
+        await _examine("Redis", address, Connector(settings), settings, compare)
+    yield
+
+
+async def _find_masters(connector: Connector, settings: RedisSettings) -> tuple[list[_Examination], set[Address]]:
+    """Examine the Sentinels. Also return the server of the URL, or else the masters that the Sentinels name."""
+    examinations = await asyncio.gather(
+        *(
+            _examine("Sentinel", address, connector, settings, _check_sentinel)
+            for address in settings.sentinel_addresses
+        )
+    )
+    if settings.parsed_url is not None:
+        return examinations, {settings.parsed_url.address}
+    return examinations, {examination.master for examination in examinations if examination.master is not None}
 
 
 async def _examine(

@@ -72,6 +72,14 @@ def _check_keys(namespace: str) -> tuple[str, ...]:
     return f"{namespace}.era", f"{namespace}.check", f"{namespace}:check"
 
 
+async def read_saved_identity(client: Redis, namespace: str, store_id: str) -> StoreIdentity | None:
+    """Return the newest identity that generation.lua has recorded for a store. Raises the errors of redis-py."""
+    record_key, _, _ = _check_keys(f"{namespace}:{store_id}")
+    execute: Callable[..., Awaitable[str | None]] = client.execute_command
+    saved = await execute("HGET", record_key, "store")
+    return StoreIdentity.parse(saved) if saved else None
+
+
 async def check_commands(client: Redis, namespace: str, timeout_s: float | None = None) -> None:
     """Try all commands that the cache needs, each within the timeout. Raises the errors of redis-py."""
     execute: Callable[..., Awaitable[str]] = client.execute_command
