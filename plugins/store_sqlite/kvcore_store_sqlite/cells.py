@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 PAGE_BYTES: Final = 4096
-"""SQLite's default, which kvcore never changes. The size in the header is not used, because it may be damaged."""
+"""SQLite's default, which kvcore never changes. For files with another size, see `layout`."""
 POINTER_BYTES: Final = 4
 """The size of a page number."""
 FILE_HEADER_BYTES: Final = 100
@@ -77,11 +77,8 @@ class TreePage:
         if not self.has_valid_type:
             return [], False
 
-        # The page is intact: the cells at the offsets fill the content area. Look nowhere else for a cell, because
-        # the old bytes in a fragment can look like the start of a cell.
-        offsets = self._read_offsets(self._cell_count)
-        cells = self._scan_area(self._area_start, cell_starts=set(offsets))
-        if cells is not None and len(cells) == self._cell_count:
+        cells = self.find_intact_cells()
+        if cells is not None:
             return cells, True
 
         # The content area agrees with the offsets, so only the number of cells is damaged.
@@ -91,6 +88,7 @@ class TreePage:
 
         # The content area agrees with the number of cells, so either its start or some offsets are damaged. Try the
         # lower start first, because the higher start may lie within a value.
+        offsets = self._read_offsets(self._cell_count)
         for start in sorted((self._area_start, min(offsets, default=self._area_start))):
             cells = self._scan_area(start)
             if cells and len(cells) == self._cell_count:
@@ -99,6 +97,12 @@ class TreePage:
         # The content area is damaged, so only the offsets are left.
         cells = self._follow_offsets(offsets)
         return cells, 0 < len(cells) == self._cell_count
+
+    def find_intact_cells(self) -> list[Cell] | None:
+        """Return the cells at the offsets if they fill the content area exactly, and otherwise None."""
+        # Look nowhere else for a cell, because the old bytes in a fragment can look like the start of a cell.
+        cells = self._scan_area(self._area_start, cell_starts=set(self._read_offsets(self._cell_count)))
+        return cells if cells is not None and len(cells) == self._cell_count else None
 
     def find_free_space(self) -> list[tuple[int, int]]:
         """Return the start and the end of each unused part of the page, or nothing if the page looks damaged."""

@@ -11,6 +11,7 @@ import apsw
 import msgspec
 
 from kvcore.plugin import SettingsError, UnreadableEntry
+from kvcore_store_sqlite.cells import PAGE_BYTES
 from kvcore_store_sqlite.checksums import verify_metadata, verify_value
 from kvcore_store_sqlite.damage import describe_key
 from kvcore_store_sqlite.errors import DAMAGE_ERRORS, translate_errors
@@ -57,6 +58,9 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
     """Write a consistent copy of a database to a new file, and flush it to the disk. Leave no file after an error.
 
     Damage is copied too, so check the copy. `on_progress` is called during steps that SQLite's progress handler misses.
+
+    The copy gets the `Layout` that kvcore creates, unless the structure of the database is damaged. SQLite also keeps
+    the size of the pages if the connection is `immutable`.
     """
     try:
         file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
@@ -70,7 +74,10 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
     try:
         with translate_errors(lambda reason: SettingsError(f"cannot copy {connection.filename} to {target}: {reason}")):
             try:
-                connection.execute("VACUUM INTO ?", (str(target.absolute()),))
+                # These pragmas change only the result of the next VACUUM.
+                connection.pragma("page_size", PAGE_BYTES)
+                connection.pragma("auto_vacuum", "none")
+                connection.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
             except (apsw.CorruptError, apsw.ConstraintError):
                 # VACUUM stops at damage. Start again and copy the raw pages, which need not be intact.
                 os.ftruncate(file, 0)

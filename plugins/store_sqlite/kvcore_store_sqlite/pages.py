@@ -25,12 +25,17 @@ from kvcore_store_sqlite.cells import (
     parse_columns,
     read_pointer,
 )
+from kvcore_store_sqlite.layout import Layout
 from kvcore_store_sqlite.schema import APPLICATION_ID
 
 INITIAL_PAGES: Final = range(2, 22)
 """The first migration fills these pages with 18 roots and 2 pages of the schema, so they are never free."""
 _PAGE_COUNT_OFFSET: Final = 28
 _APPLICATION_ID_OFFSET: Final = 68
+_FIRST_POINTER_MAP: Final = 2
+_POINTER_MAP_STEP: Final = PAGE_BYTES // 5 + 1
+"""With `auto_vacuum`, a pointer map has 5 bytes for each page up to the next pointer map."""
+_EMPTY_LEAF: Final = struct.pack(">BHHHB", 13, 0, 0, PAGE_BYTES, 0).ljust(PAGE_BYTES, b"\0")
 
 
 class Record(NamedTuple):
@@ -52,6 +57,8 @@ class Pages:
     Attributes:
         count: How many pages there are.
         has_header: The header of the file looks intact.
+        layout: The layout that the header states, as far as the pages confirm it. The header may be damaged. If the
+            size of the pages or their reserved bytes are not the default, no record of this class can be trusted.
         expected_count: More than `count` if the header shows that the file was truncated. Otherwise the same.
         roots_by_name: The root page of each table and index whose row in the schema is readable.
         roots: All known root pages.
@@ -60,6 +67,7 @@ class Pages:
 
     def __init__(self, file: int, wal: BinaryIO | None) -> None:
         self.unreadable: set[int] = set()
+        self.layout = Layout()
         self._file = file
         self._in_wal = {} if wal is None else _find_committed_pages(wal)
         self.count = max([os.fstat(file).st_size // PAGE_BYTES, *self._in_wal])
@@ -71,11 +79,21 @@ class Pages:
         stated_count = read_pointer(header, _PAGE_COUNT_OFFSET) if self.has_header else 0
         self.expected_count = max(self.count, stated_count)
 
+        # The cells of the first page end where its usable bytes end.
+        stated = Layout.parse(header) if self.has_header else Layout()
+        has_default_size = TreePage(header, FILE_HEADER_BYTES).find_intact_cells() is not None
+        self.layout = Layout() if has_default_size else Layout(stated.page_bytes, stated.reserved_bytes)
+
         self.roots_by_name = self._read_schema()
+        if stated.has_pointer_maps and self.roots_by_name and _FIRST_POINTER_MAP not in self.roots_by_name.values():
+            self.layout = self.layout._replace(has_pointer_maps=True)
         self.roots = {*INITIAL_PAGES, *self.roots_by_name.values()}
 
     def read(self, number: int) -> bytes:
         """Return a page. A page that is missing, or that the disk cannot read, consists of zeros."""
+        if self.layout.has_pointer_maps and number % _POINTER_MAP_STEP == _FIRST_POINTER_MAP:
+            return _EMPTY_LEAF  # a pointer map has no records, but can look like a damaged b-tree page
+
         file, offset = self._in_wal.get(number, (self._file, (number - 1) * PAGE_BYTES))
         with suppress(OSError):
             return os.pread(file, PAGE_BYTES, offset).ljust(PAGE_BYTES, b"\0")

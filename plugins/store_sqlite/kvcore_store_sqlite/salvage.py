@@ -28,7 +28,7 @@ from kvcore_store_sqlite.schema import format_series_id, migrate_schema
 from kvcore_store_sqlite.sql import migrations, statement
 
 _MIGRATIONS_ROOT: Final = 2
-"""The root page of `kvcore_migrations`, which is the first table of every database."""
+"""The root page of `kvcore_migrations`, which is the first table, unless the file has pointer maps."""
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
 _RELEASE: Final = re.compile(rb"\d+\.\d+\.\d+")
 _UNDO_VALUES: Final = re.compile(re.escape(RESERVED_PREFIX.encode()) + rb"p[0-9a-f]{48}v")
@@ -62,7 +62,7 @@ class Salvage:
         self._damaged_undo_rows: list[Mutation] = []
 
     def write(self, target: Path) -> None:
-        """Create the new database. Raise `SettingsError` if no key can be saved, or if the schema is newer."""
+        """Create the new database. Raise `SettingsError` if no key can be saved, or intact keys could be lost."""
         wal = Path(f"{self._source}-wal")
         # A backup is never in WAL mode, so a -wal file beside it belongs to another database.
         has_wal = wal.exists() and not is_backup(self._file)
@@ -72,6 +72,7 @@ class Salvage:
             self._pages = Pages(self._file, stack.enter_context(wal.open("rb")) if has_wal else None)
             self._new = stack.enter_context(closing(apsw.Connection(str(target))))
             migrate_schema(self._new, 0)
+            self._refuse_other_pages()
             self._refuse_newer_schema()
             start_pages, free = self._choose_pages()
 
@@ -87,6 +88,16 @@ class Salvage:
                 for row in self._damaged_undo_rows:  # last, so that they are listed among the losses
                     rows.write(self._new, [row])
 
+    def _refuse_other_pages(self) -> None:
+        """Raise `SettingsError` if the pages have another size, or reserved bytes. `Pages` would misread them."""
+        changes = self._pages.layout._replace(has_pointer_maps=False).describe_changes()
+        if changes:
+            raise SettingsError(
+                f"{self._source} has {changes}, which this command cannot read, so nothing was changed. Convert it"
+                " with `kvctl sqlite backup copy.db`, with this file as --path, and then run `kvctl sqlite restore"
+                " copy.db --allow-damaged`. If the copy is refused too, restore a good backup"
+            )
+
     def _refuse_newer_schema(self) -> None:
         """Raise `SettingsError` if the database has more migrations than this version knows.
 
@@ -94,7 +105,7 @@ class Salvage:
         so its key would be lost. The rows are counted because a flipped bit can change a migration's number.
         """
         numbers = set()
-        for record in self._pages.read_trees([_MIGRATIONS_ROOT]):
+        for record in self._pages.read_trees([_MIGRATIONS_ROOT + self._pages.layout.has_pointer_maps]):
             match record.columns:
                 case [None, bytes(oldest_version), *_] if _RELEASE.match(oldest_version):
                     numbers.add(record.row_id)
