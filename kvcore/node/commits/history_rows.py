@@ -13,7 +13,7 @@ The history must hold the largest key and the largest value that the store takes
 a name has only the first bytes of a key, its *head*, and a digest of the whole key.
 
 A key reuses the rows of its values, so overwriting the key leaves no tombstones. Every row expires, so the history
-empties itself even after its settings were removed. An erasure relies on the order of the names: d < k < p < q.
+empties itself even after its settings were removed. An erasure relies on the order of the names: k < p < q.
 `kvctl sqlite repair` recognises the values of a page by their name, and keeps them even if some are damaged.
 """
 
@@ -43,6 +43,7 @@ _KEY_HEAD_BYTES: Final = 128
 _DIGEST_BYTES: Final = 16
 _LIST_SUFFIX_LENGTH: Final = 2 * _DIGEST_BYTES + len(".")
 _STAMP_LENGTH: Final = len(ZERO)
+_DAMAGED_LABEL: Final = "@damaged:"
 _RECORD_BYTES: Final = 128
 """About the size of a `VersionRecord`."""
 _DELETED_KEY_BYTES: Final = 80
@@ -245,7 +246,10 @@ def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[KeptKey, byt
     """Return the `read_keys` of a page with their values. Check each value with `KeptKey.matches` before using it."""
     items = read_keys(stored, page)
     row = stored.snapshot.entries.get(page.values_row, Entry(ZERO))
-    values = (row.value if is_damaged(row) else stored.value(page.values_row)) or b""
+    if is_damaged(row):  # the intact parts can be used, unless a wrapper has encoded them
+        values = (row.value or b"") if row.media_type.startswith(_DAMAGED_LABEL) else b""
+    else:
+        values = stored.value(page.values_row) or b""
 
     ends = accumulate(item.size_bytes for item in items)
     return [(item, values[end - item.size_bytes : end]) for item, end in zip(items, ends, strict=True)]

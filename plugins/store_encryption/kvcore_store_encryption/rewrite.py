@@ -9,7 +9,7 @@ so it never overwrites a concurrent write.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
@@ -18,14 +18,10 @@ import msgspec
 from kvcore.plugin import (
     DEPENDENCY_ROWS,
     Capability,
-    Commit,
     Entry,
     KeyRange,
     Mutation,
     RequestError,
-    Snapshot,
-    Store,
-    Transaction,
     UnreadableEntry,
     require,
 )
@@ -36,8 +32,6 @@ if TYPE_CHECKING:
 _PAGE_KEYS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 """The size limit of a page. It is small, because other writes of the page's keys wait for its commit."""
-_TRANSACTION_DEADLINE_S: Final = 2.0
-"""The store must wait for a page while it crosses a slow link: see `Transaction.deadline_s`."""
 
 
 class RewriteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -87,7 +81,7 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
         raise RequestError(f"a node encrypts with {store.current_key_id}, not {request.key_id}: run the command again")
 
     writes, failures = _reencode(store, entries)
-    rewritten = await _write_if_unchanged(store.inner, writes) if writes else []
+    rewritten = await store.write_if_unchanged(writes) if writes else []
 
     return RewritePage(
         checked=_count_values(entries),
@@ -123,22 +117,3 @@ def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tup
                 writes.append(write)
 
     return writes, failures
-
-
-async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> Sequence[Mutation]:
-    """Commit the writes whose keys still have the version that was read. Return these writes."""
-    commit = Commit()
-
-    def decide(snapshot: Snapshot) -> Commit:
-        nonlocal commit
-        # Leave out tombstones. If a value has expired meanwhile, its tombstone has the same version, and must not be
-        # overwritten.
-        versions = {key: entry.version for key, entry in snapshot.entries.items() if entry.value is not None}
-        commit = Commit([write for write in writes if versions.get(write.key) == write.version])
-        return commit
-
-    keys = [write.key for write in writes]
-    await store.transact(
-        Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, deadline_s=_TRANSACTION_DEADLINE_S), decide
-    )
-    return commit.writes

@@ -11,14 +11,27 @@ bits.
 
 import logging
 import os
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
+from msgspec.structs import replace
 
-from kvcore.plugin import Entry, Store, StoreWrapper, UnreadableValueError
+from kvcore.plugin import (
+    ApplyResult,
+    Commit,
+    Entry,
+    Mutation,
+    Snapshot,
+    Store,
+    StoreWrapper,
+    Transaction,
+    UnreadableEntry,
+    UnreadableValueError,
+)
 from kvcore_store_encryption.settings import (
     FORMAT,
     KEY_ID_BYTES,
@@ -36,6 +49,8 @@ _SALT_BYTES: Final = 12
 _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
 _HEADER_BYTES: Final = len(FORMAT) + KEY_ID_BYTES + _SALT_BYTES + _NONCE_BYTES
+_TRANSACTION_DEADLINE_S: Final = 2.0
+"""The store must wait for a page while it crosses a slow link: see `Transaction.deadline_s`."""
 _DAMAGED: Final = "it was changed or moved in the database: restore it from a backup, or replace it"
 
 
@@ -82,8 +97,10 @@ class EncryptedStore(StoreWrapper):
         keys = self._load_keys()
         key_id = read_key_id(data)
         if key_id not in keys:
+            remedy = "replace or delete the value" if _gives_up_missing_keys(keys) else "see the plugin's README"
             raise UnreadableValueError(
-                f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}"
+                f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}."
+                f" If the key is lost, {remedy}"
             )
 
         cipher, nonce = _derive_cipher(keys[key_id], data[:_HEADER_BYTES])
@@ -91,6 +108,61 @@ class EncryptedStore(StoreWrapper):
             return cipher.decrypt(nonce, memoryview(data)[_HEADER_BYTES:], _associated_data(key, media_type))
         except InvalidTag:
             raise UnreadableValueError(_DAMAGED) from None
+
+    def decode_entry(self, key: str, stored: Entry) -> Entry:
+        """Report a value as damaged if it is lost for good, so that it blocks no write, deletion or erasure.
+
+        A value whose encryption key is missing counts as lost only if the operator has said so. Otherwise one node with
+        an outdated file would discard versions and deleted values that the other nodes can read.
+        """
+        entry = super().decode_entry(key, stored)
+        if not isinstance(entry, UnreadableEntry) or not self.match_label(stored.media_type):
+            return entry
+
+        is_lost = entry.reason == _DAMAGED or _gives_up_missing_keys(self._load_keys())
+        return replace(entry, is_damaged=True) if is_lost else entry
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        """Also let an import replace an unreadable value of the same version, which `inner` takes for a repeat."""
+        restored = [mutation for mutation in mutations if mutation.restored and not self.limits.size_error(mutation)]
+        if restored:
+            await self._replace_unreadable(restored)
+        return await super().apply(mutations)
+
+    async def _replace_unreadable(self, restored: Sequence[Mutation]) -> None:
+        versions = await self.inner.versions([mutation.key for mutation in restored])
+        repeats = [
+            mutation for mutation, version in zip(restored, versions, strict=True) if mutation.version == version
+        ]
+
+        while repeats:
+            entries = await self.get([mutation.key for mutation in repeats])  # it may return only the first entries
+            writes = [
+                Mutation(mutation.key, self.encode_entry(mutation.key, mutation.entry))
+                for mutation, entry in zip(repeats, entries, strict=False)
+                if isinstance(entry, UnreadableEntry)
+            ]
+            if writes:
+                await self.write_if_unchanged(writes)
+            repeats = repeats[len(entries) :]
+
+    async def write_if_unchanged(self, writes: Sequence[Mutation]) -> Sequence[Mutation]:
+        """Commit those encoded writes whose keys still have the version that was read. Return these writes."""
+        commit = Commit()
+
+        def decide(snapshot: Snapshot) -> Commit:
+            nonlocal commit
+            # Leave out tombstones. If a value has expired meanwhile, its tombstone has the same version, and must not
+            # be overwritten.
+            versions = {key: entry.version for key, entry in snapshot.entries.items() if entry.value is not None}
+            commit = Commit([write for write in writes if versions.get(write.key) == write.version])
+            return commit
+
+        keys = sorted(write.key for write in writes)
+        await self.inner.transact(
+            Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, deadline_s=_TRANSACTION_DEADLINE_S), decide
+        )
+        return commit.writes
 
     def check_unencoded(self) -> None:
         # Refuse plain values unless the operator allows them. Otherwise anybody who can write to the database could
@@ -108,8 +180,7 @@ class EncryptedStore(StoreWrapper):
         if self._accepted_ids[0] != PLAINTEXT:  # new values are encrypted, so that word alone must not be enough
             in_use.discard(PLAINTEXT)
 
-        replaces_lost_key = PLAINTEXT in key_ids and len(key_ids) > 1
-        if not replaces_lost_key and in_use.isdisjoint(key_ids):
+        if not _gives_up_missing_keys(key_ids) and in_use.isdisjoint(key_ids):
             raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
         self._accepted_ids = key_ids
 
@@ -126,6 +197,11 @@ class EncryptedStore(StoreWrapper):
         if next(iter(self._keys)) == PLAINTEXT:
             logger.warning("new values are not encrypted, because `%s` is the first of %s", PLAINTEXT, SETTING)
         logger.info("the ids of the encryption keys are %s", ", ".join(self._keys))
+
+
+def _gives_up_missing_keys(key_ids: Collection[str]) -> bool:
+    """Return True for a key together with `plaintext`, which is how an operator goes on after a key was lost."""
+    return PLAINTEXT in key_ids and len(key_ids) > 1
 
 
 def _derive_cipher(secret: bytes, header: bytes) -> tuple[AESGCM, bytes]:
