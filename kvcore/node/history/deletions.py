@@ -75,8 +75,8 @@ _MAX_PAGE_BYTES: Final = 2 << 20
 _MISSING: Final = Entry(ZERO)
 _LISTED_ROWS: Final = 1000
 _OPT_OUT: Final = "send it with undo=false"
-_DAMAGED_VALUE: Final = "its value is damaged"
-_DAMAGED_PAGE: Final = "this list of deleted keys is damaged, so its keys cannot be restored or named"
+_DAMAGED_VALUE: Final = "its value is damaged or lost"
+_DAMAGED_PAGE: Final = "this list of deleted keys is damaged or lost, so its keys cannot be restored or named"
 _LOST_PAGES: Final = "a part of this deletion was lost to damage, so its keys cannot be restored or named"
 
 
@@ -177,10 +177,9 @@ class Deletions:
             await self._size.check_deletion(await self._measure(key_range, measure_until))
             return await self._store.commit(decide, lock_rows=[DELETIONS + new_id], digests=digests)
 
-    async def begin_for_good(self, prefix: str, author: str) -> None:
-        """Make sure that no undo of an earlier deletion brings back a key under `prefix`."""
-        if self._store.is_supported:
-            await self._overlaps.record_final(prefix, author)
+    async def begin_for_good(self, prefix: str, author: str) -> bool:
+        """Keep the undos of earlier deletions from bringing back keys under `prefix`. Return False if none could."""
+        return self._store.is_supported and await self._overlaps.record_final(prefix, author)
 
     async def _measure(self, key_range: KeyRange, deadline_at: float) -> int:
         """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
@@ -351,9 +350,12 @@ class Deletions:
         return [SkippedKey(printable_name(PAGES + deletion_id), "refused", _LOST_PAGES)]
 
     async def undo_page(
-        self, found: KeptPage, refusals: Mapping[str, RequestError], *, author: str, is_dry_run: bool
+        self, found: KeptPage, after: str | None, refusals: Mapping[str, RequestError], *, author: str, is_dry_run: bool
     ) -> UndoResult:
         """Bring back the keys of a page, except those in `refusals`. A dry run only returns the result.
+
+        `after` was passed to `find_page`. If the search for later deletions needs another request, nothing is brought
+        back, and the undo continues at the same place.
 
         Raises:
             NotInHistoryError: the deletion is not kept any more.
@@ -367,6 +369,8 @@ class Deletions:
 
         prefix = (await self.get(page.deletion_id)).prefix
         covered = await self._overlaps.find_covered(page.deletion_id, prefix, found.keys)
+        if covered is None:
+            return UndoResult(after or ZERO)  # `ZERO` sorts before the stamp of the first page
 
         def decide(builder: CommitBuilder) -> UndoResult:
             record = _read_record(builder, page.deletion_id)
@@ -379,11 +383,9 @@ class Deletions:
                     result.already_undone += 1
                     continue
 
-                obstacle = _find_obstacle(builder, found, item)
+                obstacle = _find_obstacle(builder, found, item, covered)
                 if obstacle:
                     result.skipped.append(obstacle)
-                elif item.key in covered:
-                    result.skipped.append(_skip_covered(item.key, covered[item.key]))
                 elif item.key in refusals:
                     result.skipped.append(SkippedKey(item.key, "refused", str(refusals[item.key])))
                 else:
@@ -428,8 +430,10 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
     return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms, checksum=crc32(value)), value
 
 
-def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> SkippedKey | None:
-    """Return why an undo must skip a key, or None if the key can come back."""
+def _find_obstacle(
+    stored: SnapshotReader, page: KeptPage, item: KeptKey, covered: Mapping[str, str | None]
+) -> SkippedKey | None:
+    """Return why an undo must skip a key, or None if the key can come back. `covered` is from `find_covered`."""
     kept_entry = page.entries.get(item.key)
     current = stored.snapshot.entries.get(item.key)
 
@@ -443,7 +447,7 @@ def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> Ski
     # `page.entries` leaves out the values that had already expired when the page was read.
     if kept_entry is None or not kept_entry.is_live(stored.now_ms):
         return SkippedKey(item.key, "expired")
-    return None
+    return _skip_covered(item.key, covered[item.key]) if item.key in covered else None
 
 
 def _skip_covered(key: str, later_id: str | None) -> SkippedKey:
