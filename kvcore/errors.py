@@ -260,10 +260,11 @@ class ConditionFailedError(KvcoreError):
 
 
 class ValueGoneError(KvcoreError):
-    """A patch or a transaction has succeeded, but its first response was lost, and a large value has changed since.
+    """A patch or a transaction has succeeded, but its first response was lost, and its value is no longer kept.
 
-    Do not repeat the request. Read the key if you need its current value. `version` is the version that the lost value
-    had. For a transaction, `results` has the result of each operation, with such an error in place of each lost value.
+    The value was erased, or was large and has changed since. Do not repeat the request. Read the key if you need its
+    current value. `version` is the version that the lost value had. For a transaction, `results` has the result of each
+    operation, with such an error in place of each lost value.
     """
 
     def __init__(self, message: str, *, version: str = "", results: Sequence[object] = ()) -> None:

@@ -145,6 +145,23 @@ class Store(Protocol):
         """Return the time of the server in Unix milliseconds. The core never purges by a later time than this."""
         return time.time_ns() // 1_000_000
 
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> bytes | None:
+        """Pass the digest and the data of the next saved results to `edit`, and durably store the data that it returns.
+
+        An erasure uses this to remove values from saved results. If `edit` returns None, the result stays as it is. Its
+        expiry never changes. `edit` does no I/O. If another call has changed a result meanwhile, do not overwrite that
+        change, but pass the new data to `edit`.
+
+        The first `position` is empty. Return the `position` of the next call, with up to 64 bytes, or None at the end.
+        A call must take no more than a fraction of a second. By default nothing is edited, so erased values stay in
+        saved results until these expire.
+        """
+        return None
+
+    async def check_scrub(self) -> None:
+        """Raise `UnsupportedError`, with a remedy, if `scrub` cannot work. An erasure then changes nothing."""
+        return
+
     async def scrub(self, position: int) -> int | None:
         """Remove the next part of the bytes that deleted and replaced values have left in the store's files.
 

@@ -63,8 +63,8 @@ class SavedResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a request with an idempotency key, saved so that a retry gets the same response.
 
     Attributes:
-        data: The result in a format that only the core reads. It usually has about 50 bytes, and at most 600 bytes plus
-            60 for each operation of the request.
+        data: The result in a format that only the core reads. It usually has about 70 bytes, and at most 1,700 bytes
+            plus 60 for each operation of the request.
         ttl_s: The result expires this many seconds after the commit, by the clock of the server if there is one.
     """
 

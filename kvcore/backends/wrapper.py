@@ -50,6 +50,7 @@ class UnreadableEntry(Entry, frozen=True, gc=False):
 
     A store returns such an entry with `is_damaged` if it fails its checksum, with the label `@damaged:0` in front of
     the media type. No setting can bring a damaged value back, so a deletion does not insist on keeping it for an undo.
+    A wrapper sets `is_damaged` too if it knows that the value will never be readable again.
     """
 
     reason: str = ""
@@ -174,9 +175,9 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     def _encode_mutation(self, mutation: Mutation) -> Mutation:
         return replace(mutation, entry=self.encode_entry(mutation.key, mutation.entry))
 
-    def _encode_result(self, digest: bytes, result: SavedResult) -> SavedResult:
-        data = self._encode_checked(f"\0{digest.hex()}", result.data, "")
-        return result if data is None else SavedResult(self._result_label + data, result.ttl_s)
+    def _encode_result(self, digest: bytes, data: bytes) -> bytes:
+        encoded = self._encode_checked(f"\0{digest.hex()}", data, "")
+        return data if encoded is None else self._result_label + encoded
 
     def _decode_result(self, digest: bytes, stored: bytes) -> bytes:
         """Reverse `_encode_result`. If the data cannot be decoded, return an `unreadable_result` with the reason."""
@@ -241,7 +242,10 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             for reason in filter(None, map(self.limits.size_error, commit.writes)):
                 raise RejectedByStoreError(reason)
 
-            results = {digest: self._encode_result(digest, result) for digest, result in commit.results.items()}
+            results = {
+                digest: SavedResult(self._encode_result(digest, result.data), result.ttl_s)
+                for digest, result in commit.results.items()
+            }
             return Commit(list(map(self._encode_mutation, commit.writes)), results)
 
         # `inner` measures encoded values, so allow for their growth. `_decode_snapshot` enforces the real limit.
@@ -266,6 +270,14 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         results = {digest: self._decode_result(digest, data) for digest, data in snapshot.results.items()}
         return replace(snapshot, entries=entries, results=results)
 
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> bytes | None:
+        def edit_encoded(digest: bytes, stored: bytes) -> bytes | None:
+            data = edit(digest, self._decode_result(digest, stored))
+            return None if data is None else self._encode_result(digest, data)
+
+        has_decoder = type(self).decode is not StoreWrapper.decode
+        return await self.inner.edit_results(position, edit_encoded if has_decoder else edit)
+
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         page = await require(self.inner, Capability.LISTING).scan(key_range, limit)
         return ScanPage(list(map(self._decode_metadata, page.items)), page.after)
@@ -277,6 +289,9 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await self.inner.purge(before, limit)
+
+    async def check_scrub(self) -> None:
+        await self.inner.check_scrub()
 
     async def scrub(self, position: int) -> int | None:
         return await self.inner.scrub(position)

@@ -67,7 +67,7 @@ def increment(
     check_conditions(if_match, if_none_match)
 
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with connection.open(unknown_outcome_hint=hint) as client:
+    with connection.open(unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         value = client.increment(
             key,
             by,

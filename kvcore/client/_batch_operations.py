@@ -251,7 +251,7 @@ def needs_single_read(result: object, min_version: str) -> bool:
 
 def value_gone_error(version: str) -> ValueGoneError:
     """Return the error for a response with `value_gone`."""
-    message = "the request has succeeded earlier, but its value was too large to keep, and has changed since"
+    message = "the request has succeeded earlier, but its value was erased, or was large and has changed since"
     return ValueGoneError(message, version=version)
 
 

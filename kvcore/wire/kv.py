@@ -346,7 +346,7 @@ ValueGone = Annotated[
     bool | UnsetType,
     Meta(
         description="Only in the response to a retry with an idempotency key. The operation has succeeded, but its value"
-        " was too large to keep, and has changed since. The value, `media_type` and `expires_at` are left out."
+        " was erased, or was large and has changed since. The value, `media_type` and `expires_at` are left out."
     ),
 ]
 

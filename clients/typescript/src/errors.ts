@@ -56,8 +56,8 @@ export class ConditionFailedError extends KvcoreError {
 }
 
 /**
- * A patch or a transaction has succeeded, but its first response was lost, and a large value has changed since. Do not
- * repeat the request. Read the key if you need its current value.
+ * A patch or a transaction has succeeded, but its first response was lost, and a value was erased, or is large and has
+ * changed since. Do not repeat the request. Read the key if you need its current value.
  */
 export class ValueGoneError extends KvcoreError {
   override readonly name = "ValueGoneError";
@@ -67,7 +67,7 @@ export class ValueGoneError extends KvcoreError {
   readonly results: unknown[];
 
   constructor(version: string, results: unknown[] = []) {
-    const message = "the request has succeeded earlier, but its value was too large to keep, and has changed since";
+    const message = "the request has succeeded earlier, but its value was erased, or was large and has changed since";
     super(message, { outcome: "applied" });
     this.version = version;
     this.results = results;

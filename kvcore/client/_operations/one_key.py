@@ -239,6 +239,7 @@ class OneKeyOperations:
             WrongTypeError: the value is not a JSON integer.
             CounterOverflowError: the result does not fit into 64 bits.
             ConditionFailedError: the result would be outside the bounds, or the key has another version.
+            ValueGoneError: the increment has succeeded, but its value was erased before a retry could get it.
         """
         operation = Increment(to_key(key), by, ttl_s, if_match, if_absent, minimum=minimum, maximum=maximum)
         return self._patch(operation, idempotency_key)

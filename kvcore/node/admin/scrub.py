@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from kvcore.backends.store import Store
-from kvcore.errors import outcome_unknown_if
+from kvcore.errors import UnsupportedError, outcome_unknown_if
 from kvcore.node.tiers.tier import Tier
 
 _CURSOR: Final = "~"
@@ -23,9 +23,9 @@ async def scrub(store: Tier[Store], after: str | None) -> str | None:
     """Work for about a second. Return the `after` of the next call, or None at the end.
 
     Raises:
-        UnavailableError: with the outcome "unknown", because the erasure has removed the history already.
+        UnavailableError, UnsupportedError: with the outcome "unknown", because the history is erased already.
     """
-    step = store.guarded("scrub", store.backend.scrub, deadline_s=_DEADLINE_S)
+    step = store.guarded("scrub", store.backend.scrub, deadline_s=_DEADLINE_S, refusals=(UnsupportedError,))
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _REQUEST_S
 

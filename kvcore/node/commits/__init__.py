@@ -7,4 +7,5 @@ A write and its history are one commit, so the parts of the history that a commi
 * `builder` collects all that a transaction writes.
 * `history_rows` has the names and formats of the history's rows.
 * `history_size` keeps the history within `history.max_bytes`.
+* `result_format` has the format of the results that a commit saves for retries.
 """

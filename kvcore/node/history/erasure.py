@@ -1,8 +1,11 @@
 """Erases the history of a key or a prefix on request: its versions, and the values that deletions keep of it.
 
-An erasure walks the rows in the order of their names: the records of deletions, then the versions, then the pages of
-deletions, then the records of deletions for good. So one name is enough as its cursor. A deletion that is erased as a
-whole loses its record before its pages, so an undo never finds only a part of it.
+An erasure walks the versions, the pages of deletions, the records of deletions, and last the saved results. Its cursor
+is the name of a row, or a made-up name that sorts in the same order. It may stop anywhere, so two rules hold:
+
+* A deletion that is erased as a whole loses its record before its pages, so an undo never finds only a part of it.
+* A record goes only after the pages of all earlier deletions, because it keeps their undos from bringing keys back.
+  The pages sort by the ids of their deletions, so this holds when the erasure reaches the deletion's first page.
 
 Erasing whole deletions and versions only deletes rows, so it works on a full disk. Erasing the empty prefix needs no
 readable row, so it also works after an encryption key was lost.
@@ -11,6 +14,7 @@ readable row, so it also works after an encryption key was lost.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -18,7 +22,7 @@ from typing import Final
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
-from kvcore.errors import UnreadableValueError, outcome_unknown_if
+from kvcore.errors import UnreadableValueError, UnsupportedError, outcome_not_applied, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import (
@@ -41,6 +45,7 @@ from kvcore.node.commits.history_rows import (
     read_page,
 )
 from kvcore.node.commits.history_size import HistorySize
+from kvcore.node.commits.result_format import erase_from_result
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.backlog import Backlog
@@ -49,10 +54,15 @@ from kvcore.wire.validation.entries import EntryValidator
 _STEP_ROWS: Final = 200
 _REQUEST_S: Final = 1.0
 """After this time, a request starts no further step and returns a cursor."""
+_RECORDS: Final = PAGES + "~"
+"""Takes the place of `DELETIONS` in a cursor, because the records are erased after the pages."""
+_RESULTS: Final = RESERVED_PREFIX + "r"
+"""Begins a cursor that has a position for `Store.edit_results`, in hex."""
+_RESULTS_CURSOR: Final = re.compile(re.escape(_RESULTS) + "((?:[0-9a-f]{2})*)")
 
 
 class Eraser:
-    """Removes rows of the history."""
+    """Removes rows of the history, and values from saved results."""
 
     def __init__(self, store: HistoryStore, size: HistorySize, backlog: Backlog, validator: EntryValidator) -> None:
         self._store = store
@@ -60,20 +70,28 @@ class Eraser:
         self._backlog = backlog
         self._validator = validator
 
+        tier = store.tier.without_breaker()
+        self._check_scrub = tier.guarded("scrub", tier.backend.check_scrub, refusals=(UnsupportedError,))
+        self._edit_results = tier.guarded("scrub", tier.backend.edit_results, deadline_s=PAGE_DEADLINE_S)
+
     async def erase(self, text: str, *, is_prefix: bool, after: str | None = None) -> tuple[int, str | None]:
         """Erase the next part of the history of the key or prefix `text`. Repeating a call is safe.
 
         Return the number of erased values, and the `after` of the next call, which is None at the end.
 
         Raises:
-            RequestError: the key or prefix is not valid, or the store cannot list keys. Nothing was erased.
+            RequestError: the key or prefix is not valid, or the store cannot list keys or clear its files. Nothing was
+                erased.
             UnavailableError, UnreadableValueError: with the outcome "unknown", because a part may have been erased.
         """
         # The empty prefix is not a valid key, but is allowed: it erases the whole history.
         if text or not is_prefix:
             self._validator.check_key(text)
         self._store.tier.require(Capability.LISTING)
-        if after is None:  # while the delete of a key is queued, the store still has its value
+        if after is None:
+            with outcome_not_applied():
+                await self._check_scrub()
+            # While the delete of a key is queued, the store still has its value.
             await self._backlog.store_ranges([KeyRange().with_prefix(text) if is_prefix else KeyRange.only(text)])
 
         loop = asyncio.get_running_loop()
@@ -91,13 +109,7 @@ class Eraser:
 
     async def _steps(self, text: str, is_prefix: bool, after: str) -> AsyncGenerator[tuple[int, str]]:
         """Erase the rows after a name. After each commit, yield the number of erased values and the last name."""
-        # First the records of the deletions that lie wholly under the prefix. They hold no values, so they count 0.
-        if is_prefix:
-            async for names in self._list_rows(DELETIONS, after):
-                await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
-                yield 0, names[-1]
-
-        # Then the versions. A row's name has only the head of its key, so the lists are read for the whole keys.
+        # First the versions. A row's name has only the head of its key, so the lists are read for the whole keys.
         versions_prefix = VERSIONS + key_head(text) if is_prefix else list_name(text)
         async for names in self._list_rows(versions_prefix, after):
             lists = set(map(_list_of, names))
@@ -109,11 +121,36 @@ class Eraser:
             for page in dict.fromkeys(map(PageName.parse, names)):  # after a repair, a page may have only one row
                 yield await self._erase_from_page(page, text, is_prefix), page.values_row
 
-        # No undo can bring back a key under the prefix now, so the records that would stop it can go too.
+        # No undo can bring back a key under the prefix now, so the records that would stop it can go too. They hold no
+        # values, so they count 0.
         if is_prefix:
-            async for names in self._list_rows(FINAL_DELETIONS, after):
-                await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
-                yield 0, names[-1]
+            for kind, cursor_prefix in ((DELETIONS, _RECORDS), (FINAL_DELETIONS, FINAL_DELETIONS)):
+                if after.startswith(cursor_prefix):
+                    last_name = kind + after.removeprefix(cursor_prefix)
+                elif after < cursor_prefix:
+                    last_name = kind
+                else:
+                    continue
+
+                async for names in self._list_rows(kind, last_name):
+                    await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
+                    yield 0, cursor_prefix + names[-1].removeprefix(kind)
+
+        async for position in self._erase_from_results(text, is_prefix, after):
+            yield 0, _RESULTS + position.hex()
+
+    async def _erase_from_results(self, text: str, is_prefix: bool, after: str) -> AsyncIterator[bytes]:
+        """Remove the values of the keys from the saved results. Yield the position after each step."""
+
+        def edit(_digest: bytes, data: bytes) -> bytes | None:
+            return erase_from_result(data, text, is_prefix=is_prefix)
+
+        cursor = _RESULTS_CURSOR.fullmatch(after)
+        position = await self._edit_results(bytes.fromhex(cursor[1]) if cursor else b"", edit)
+        while position is not None:
+            yield position
+            await asyncio.sleep(0)  # an embedded store never yields to other requests
+            position = await self._edit_results(position, edit)
 
     async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
         async for page in self._store.scanner.pages(KeyRange().with_prefix(prefix).after(after), _STEP_ROWS):
@@ -126,7 +163,6 @@ class Eraser:
         erases_everything = not text
         record = None if erases_everything else read_deletion(await self._store.read([record_name]), page.deletion_id)
         if record is None or (is_prefix and record.prefix.startswith(text)):  # no key of the page may stay
-            # The record still exists if the deletion began after the first step of this erasure.
             await self._store.commit(partial(_remove_deletions, [record_name], text), read_values=[record_name])
             return await self._remove_page(page)
 

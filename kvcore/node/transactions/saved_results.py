@@ -1,17 +1,17 @@
 """The results that the store saves for requests with an idempotency key, so that a retry gets the first result.
 
 The *digest* of the caller and the idempotency key finds a saved result. The result begins with the *fingerprint* of its
-request, which tells a retry from another request. All three are stored formats, so do not change them.
+request, which tells a retry from another request. All three are stored formats, so do not change them:
+see `kvcore.node.commits.result_format`.
 
 A saved result is small: about 60 bytes for each operation, plus `_MAX_VALUE_BYTES` of values or one error message. It
-holds no keys, because the retry brings them. In place of the values that do not fit, it holds one checksum of them all.
-A retry reads those values from their keys again, and returns them if the checksum still matches. Comparing versions
-would not work: a renewal changes the version but not the value, and a transaction can give a key several values under
-one version.
+holds no whole keys, because the retry brings them. In place of the values that do not fit, it holds one checksum of
+them all. A retry reads those values from their keys again, and returns them if the checksum still matches. Comparing
+versions would not work: a renewal changes the version but not the value, and a transaction can give a key several
+values under one version.
 """
 
 import hashlib
-import zlib
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -35,6 +35,17 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
+from kvcore.node.commits.result_format import (
+    FINGERPRINT_BYTES,
+    FailedConditions,
+    SavedEntry,
+    SavedError,
+    Success,
+    build_common_head,
+    build_heads,
+    decode_saved,
+    encode_saved,
+)
 from kvcore.node.transactions.operations import (
     RevertRequest,
     TransactionOperation,
@@ -42,17 +53,12 @@ from kvcore.node.transactions.operations import (
     conditions_error,
     has_bounds,
 )
-from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
 
 _DIGEST_BYTES: Final = 16
-_FINGERPRINT_BYTES: Final = 8
-"""This is enough, because a collision only affects a caller who uses an idempotency key for two requests."""
 _MAX_VALUE_BYTES: Final = 512
 """The maximum size of all values and media types in one result. Counters are always saved, and do not count."""
 _MAX_MESSAGE_BYTES: Final = 400
-_MAX_UNCOMPRESSED_BYTES: Final = 1024
-"""A larger result is compressed. It consists mostly of versions, which differ in few bytes."""
 _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "missing": KeyNotFoundError,
     "type": WrongTypeError,
@@ -66,40 +72,6 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
 """The errors that are saved, because a retry could end differently. Failed conditions have their own format."""
 
 
-class _SavedEntry(msgspec.Struct, array_like=True, gc=False):
-    """An entry. For a read or a patch, a `value` of None means that the value and its media type were left out."""
-
-    version: bytes
-    value: bytes | None = None
-    expires_at_ms: int | None = None
-    media_type: str | None = None
-    """None: JSON."""
-
-
-class _Success(msgspec.Struct, array_like=True, tag=0):
-    entries: list[_SavedEntry | None]
-    omitted_bytes: int = 0
-    omitted_checksum: bytes = b""
-
-
-class _FailedConditions(msgspec.Struct, array_like=True, omit_defaults=True, tag=1):
-    versions: dict[int, bytes]
-    """The version that the key of each failed operation had, by the operation's index. Empty: the key did not exist."""
-    message: str = ""
-    """Saved only if the first failed operation has bounds, because the message then has the count."""
-
-
-class _SavedError(msgspec.Struct, array_like=True, tag=2):
-    kind: str
-    message: str
-    limit_bytes: int = 0
-
-
-_Saved = _Success | _FailedConditions | _SavedError | bytes
-"""`bytes` is the compressed form of one of the other three types."""
-_DECODER: Final = msgpack_decoder(_Saved)
-
-
 def key_digest(request: TransactionRequest) -> bytes:
     """Return the digest under which the result of a request is saved, or empty bytes without an idempotency key."""
     return _hash((request.caller, request.idempotency_key))[:_DIGEST_BYTES] if request.idempotency_key else b""
@@ -108,10 +80,10 @@ def key_digest(request: TransactionRequest) -> bytes:
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
     """Return a hash of a request's content. It is the same on every node."""
     if type(request) is RevertRequest:
-        return _hash(request.description)[:_FINGERPRINT_BYTES]
+        return _hash(request.description)[:FINGERPRINT_BYTES]
 
     content = is_batch, list(map(_describe, request.operations))
-    return _hash(content)[:_FINGERPRINT_BYTES]
+    return _hash(content)[:FINGERPRINT_BYTES]
 
 
 def _hash(parts: tuple[object, ...]) -> bytes:
@@ -155,16 +127,14 @@ def encode_result(result: TransactionResult, request: TransactionRequest, finger
     """Return the final result of a request as the store saves it."""
     operations = request.operations
     saved = _save_entries(result, operations) if isinstance(result, list) else _save_error(result, operations)
-    encoded = msgspec.msgpack.encode(saved)
-    if len(encoded) > _MAX_UNCOMPRESSED_BYTES:
-        encoded = msgspec.msgpack.encode(zlib.compress(encoded, level=1))
-    return SavedResult(fingerprint + encoded, result_ttl_s(request.idempotency_key))
+    return SavedResult(fingerprint + encode_saved(saved), result_ttl_s(request.idempotency_key))
 
 
-def _save_entries(entries: Sequence[Entry | None], operations: Sequence[TransactionOperation]) -> _Success:
+def _save_entries(entries: Sequence[Entry | None], operations: Sequence[TransactionOperation]) -> Success:
     """Return the entries of a result in their saved form. Values that do not fit leave only a size and a checksum."""
-    saved: list[_SavedEntry | None] = []
+    saved: list[SavedEntry | None] = []
     omitted: list[Entry] = []
+    keys_with_values: list[str] = []
     free_bytes = _MAX_VALUE_BYTES
 
     for entry, operation in zip(entries, operations, strict=True):
@@ -180,25 +150,32 @@ def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Transact
             size_bytes = len(entry.value) + len(media_type or "")
             if size_bytes > free_bytes:
                 omitted.append(entry)
-                saved.append(_SavedEntry(version, None, entry.expires_at_ms))
+                saved.append(SavedEntry(version, None, entry.expires_at_ms))
                 continue
             free_bytes -= size_bytes
 
-        saved.append(_SavedEntry(version, entry.value, entry.expires_at_ms, media_type))
+        saved.append(SavedEntry(version, entry.value, entry.expires_at_ms, media_type))
+        if entry.value:
+            keys_with_values.append(operation.key)
 
-    return _Success(saved, _size_bytes(omitted), _checksum(omitted)) if omitted else _Success(saved)
+    heads = build_heads(keys_with_values)
+    return Success(saved, _size_bytes(omitted), _checksum(omitted), heads) if omitted else Success(saved, heads=heads)
 
 
-def _save_error(error: KvcoreError, operations: Sequence[TransactionOperation]) -> _FailedConditions | _SavedError:
+def _save_error(error: KvcoreError, operations: Sequence[TransactionOperation]) -> FailedConditions | SavedError:
     if isinstance(error, ConditionFailedError):
         failures = error.operations or (FailedCondition(0, "", error.version),)
         versions = {failure.index: bytes.fromhex(failure.version or "") for failure in failures}
-        return _FailedConditions(versions, str(error) if has_bounds(operations[failures[0].index]) else "")
+        first = operations[failures[0].index]
+        if has_bounds(first):
+            return FailedConditions(versions, str(error), build_common_head([first.key]))
+        return FailedConditions(versions)
 
-    return _SavedError(
+    return SavedError(
         next(kind for kind in _ERRORS if isinstance(error, _ERRORS[kind])),
         str(error).encode()[:_MAX_MESSAGE_BYTES].decode(errors="ignore"),
         error.limit_bytes if isinstance(error, ValueTooLargeError) else 0,
+        build_common_head(operation.key for operation in operations),
     )
 
 
@@ -219,13 +196,10 @@ def decode_result(
             " use a new key for a new request, and send a retry exactly as before"
         )
 
-    saved = _DECODER.decode(memoryview(encoded)[len(fingerprint) :])
-    while isinstance(saved, bytes):  # the result is compressed
-        saved = _DECODER.decode(zlib.decompress(saved))
-
-    if isinstance(saved, _Success):
+    saved = decode_saved(memoryview(encoded)[len(fingerprint) :])
+    if isinstance(saved, Success):
         return _load_entries(saved, request.operations, read)
-    if isinstance(saved, _FailedConditions):
+    if isinstance(saved, FailedConditions):
         failures = [
             FailedCondition(index, request.operations[index].key, version.hex() or None)
             for index, version in saved.versions.items()
@@ -239,7 +213,7 @@ def decode_result(
 
 
 def _load_entries(
-    saved: _Success, operations: Sequence[TransactionOperation], read: Callable[[str], Entry]
+    saved: Success, operations: Sequence[TransactionOperation], read: Callable[[str], Entry]
 ) -> list[Entry | None]:
     """Return the entries of a saved result. `read` finds the values that were left out, if none has changed."""
     entries: list[Entry | None] = []

@@ -1,5 +1,6 @@
 """The store "memory"."""
 
+import heapq
 import secrets
 import time
 from bisect import bisect_left
@@ -45,6 +46,7 @@ from kvcore_store_memory.expiry_heap import ExpiryHeap
 
 _MAX_SCAN_KEYS: Final = 10_000
 """Maximum number of keys that one call of `scan` reads, since the event loop waits for it."""
+_EDITED_RESULTS: Final = 10_000
 _MAX_LOG_BYTES: Final = 64 << 20
 """Approximate maximum memory for the change log. Beyond it, the oldest records are dropped."""
 
@@ -159,6 +161,14 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
             removed += fence_count
 
         return PurgeResult(removed, more=removed == limit)
+
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> bytes | None:
+        digests = heapq.nsmallest(_EDITED_RESULTS, filter(position.__lt__, self._results))
+        for digest in digests:
+            data = edit(digest, self._results[digest])
+            if data is not None:
+                self._results[digest] = data
+        return digests[-1] if digests else None
 
     async def now_ms(self) -> int:
         return self._now_ms()

@@ -6,6 +6,7 @@ through the file in short steps, between other writes. It clears free pages, the
 of each last overflow page: https://www.sqlite.org/fileformat2.html.
 
 No byte that SQLite uses is written, so a crash during a step does no harm. A page that looks damaged is left as it is.
+That holds only if every page is of a known kind, so a file with another layout than kvcore creates is refused.
 """
 
 import os
@@ -16,6 +17,7 @@ from typing import Final
 
 import apsw
 
+from kvcore.plugin import UnsupportedError
 from kvcore_store_sqlite.cells import (
     FILE_HEADER_BYTES,
     FRAME_BYTES,
@@ -26,14 +28,29 @@ from kvcore_store_sqlite.cells import (
     TreePage,
     read_pointer,
 )
+from kvcore_store_sqlite.layout import Layout
 
 STEP_PAGES: Final = 1024
 _OVERFLOW_BYTES: Final = PAGE_BYTES - POINTER_BYTES
 _MAX_PAGES: Final = 1 << 25
 """An overflow page begins with a page number. Up to 128 GiB, its first byte is below every type of b-tree page."""
+_REWRITE: Final = (
+    "Stop the node, run `kvctl sqlite backup copy.db && kvctl sqlite restore copy.db`, and delete the copy and the"
+    " .replaced- file"
+)
 
 _Range = tuple[int, int, int]
 """The number of a page, and the offsets in it at which unused bytes start and end."""
+
+
+def check_layout(file: int) -> None:
+    """Raise `UnsupportedError` unless a database file, given its descriptor, has the layout that kvcore creates."""
+    changes = Layout.parse(_read(file, 1)).describe_changes()
+    if changes:
+        raise UnsupportedError(
+            f"an erasure cannot clear the database file, because another program has given it {changes}. {_REWRITE}."
+            " Then start the node, and erase again"
+        )
 
 
 def list_written_pages(wal: Path) -> set[int]:
@@ -54,10 +71,14 @@ def scrub_pages(file: int, first: int, written: Set[int]) -> int | None:
     Raises:
         apsw.CorruptError: the list of free pages is damaged.
         OSError: the disk has failed.
+        UnsupportedError: the file has another layout, or is too large.
     """
+    check_layout(file)
     page_count = os.fstat(file).st_size // PAGE_BYTES
     if page_count >= _MAX_PAGES:
-        raise OSError("the file has more than 128 GiB: clear it with `kvctl sqlite backup` and `kvctl sqlite restore`")
+        raise UnsupportedError(
+            f"the history is erased, but a database file above 128 GiB cannot be cleared. {_REWRITE}"
+        )
 
     stop = min(first + STEP_PAGES, page_count + 1)
     numbers = {*range(first, stop), *(number for number in written if 0 < number < first)}

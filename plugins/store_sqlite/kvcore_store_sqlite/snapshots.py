@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from zlib import crc32
 
 import apsw
 
-from kvcore.plugin import ZERO, Commit, Snapshot, Transaction, Version, build_change_record, unreadable_result
-from kvcore_store_sqlite import changelog, rows
+from kvcore.plugin import ZERO, Commit, Snapshot, Transaction, Version, build_change_record
+from kvcore_store_sqlite import changelog, results, rows
 from kvcore_store_sqlite.damage import KnownDamage
-from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
 
@@ -34,10 +32,10 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage:
     damage.observe(entries, entries.values())
     transaction.check_size(size_bytes)
 
-    results = _read_results(connection, transaction, damage) if transaction.digests else {}
+    saved = results.read(connection, transaction.digests, damage) if transaction.digests else {}
     purge_horizon, has_fences = connection.execute(statement("horizon")).get
     if transaction.read_only or not has_fences:
-        return Snapshot(entries, results, purge_horizon=purge_horizon)
+        return Snapshot(entries, saved, purge_horizon=purge_horizon)
 
     # A fence only stops a write from creating a key, so skip the keys that have a value which never expires.
     def iter_bounds() -> Iterator[tuple[str, Version]]:
@@ -48,18 +46,7 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage:
             elif stored.value is None or stored.expires_at_ms is not None:
                 yield key, stored.version
 
-    return Snapshot(entries, results, find_fences(connection, iter_bounds()), purge_horizon)
-
-
-def _read_results(connection: apsw.Connection, transaction: Transaction, damage: KnownDamage) -> dict[bytes, bytes]:
-    saved = connection.execute(statement("get_results"), (apsw.carray(tuple(transaction.digests)),))
-    results = {}
-    for digest, checksum, data in saved:
-        results[digest] = data
-        if checksum != crc32(data or b""):
-            results[digest] = unreadable_result("it is damaged in the database")
-            damage.add(f"the saved result of a request is damaged: {REPAIR}")
-    return results
+    return Snapshot(entries, saved, find_fences(connection, iter_bounds()), purge_horizon)
 
 
 def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:
@@ -67,10 +54,4 @@ def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> No
     rows.put(connection, commit.writes)
     changelog.append(connection, build_change_record(commit.writes))
     if commit.results:
-        connection.executemany(
-            statement("insert_results"),
-            [
-                (digest, now_ms + 1000 * result.ttl_s, crc32(result.data), result.data)
-                for digest, result in commit.results.items()
-            ],
-        )
+        results.save(connection, commit.results, now_ms)

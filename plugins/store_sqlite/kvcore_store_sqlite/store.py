@@ -57,8 +57,9 @@ from kvcore.plugin import (
 )
 from kvcore_store_sqlite import CAPABILITIES, changelog, listing, purge, rows
 from kvcore_store_sqlite.database import DatabaseFile
-from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
+from kvcore_store_sqlite.errors import describe_error, disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
+from kvcore_store_sqlite.results import edit_page
 from kvcore_store_sqlite.schema import BackupSeries, read_backup_series, read_identity
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
@@ -265,6 +266,19 @@ class SqliteStore(Store, Status):
                 raise
         # A purge needs disk space too, and this one did not fit. Try a smaller one.
         return await self.purge(before, limit // 2)
+
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> bytes | None:
+        """Edit the next saved results. That is part of an erasure, so it may use the disk reserve."""
+        return await self._writer.run(
+            lambda: WorkResult(*edit_page(self._connection, position, edit)), frees_space=True
+        )
+
+    async def check_scrub(self) -> None:
+        """Refuse a file whose layout another program has changed."""
+        try:
+            self._database.check_scrub()
+        except OSError as error:
+            raise unavailable("not-applied")(describe_error(error)) from error
 
     async def scrub(self, position: int) -> int | None:
         """Clear the unused bytes in the next part of the file. `position` is the number of the last cleared page."""

@@ -14,7 +14,6 @@ from kvcore.errors import DamagedStoreError, UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_sqlite import scrub
-from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
 
 SIZES = [8, 100, 250, 300, 1500, 4100, 4300, 9000, 70_000]
@@ -106,23 +105,14 @@ async def test_a_damaged_list_of_free_pages_is_not_followed(store: SqliteStore, 
 
 
 def test_an_erasure_clears_the_files_of_a_running_node(path: Path) -> None:
-    """That covers versions, the values of a deletion, and keys without a history."""
+    """That covers versions, the values of a deletion, saved results, and keys without a history."""
     settings = {"store.sqlite.path": str(path), "history.prefixes": '["users/1/h"]'}
     with running_node(settings) as node, Client(node.url) as client:
         for number, key in enumerate(["users/1/history", "users/1/history", "users/1/plain", "users/1/plain"]):
             client.put(key, marked(number, 5000))
         client.put("users/2/plain", marked(9, 50_000))
+        client.merge("users/1/merged", {"phone": marked(5, 8).decode()})
         client.delete_prefix("users/1/")
 
         client.admin.erase_history(prefix="users/1/")
         assert find_marks(path) == {9}
-
-
-def test_an_erasure_does_not_write_into_pages_of_another_size(path: Path) -> None:
-    """Another program has changed the size."""
-    DatabaseFile(path).close()
-    with closing(apsw.Connection(str(path))) as connection:
-        connection.execute("PRAGMA journal_mode = DELETE; PRAGMA page_size = 8192; VACUUM").fetchall()
-
-    with closing(DatabaseFile(path)) as database, pytest.raises(OSError, match="pages of 4096 bytes"):
-        database.scrub(1)

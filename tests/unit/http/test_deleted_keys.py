@@ -11,7 +11,11 @@ import pytest
 
 from kvcore.backends.operations import Write
 from kvcore.backends.queue import DeadLetter
+from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
+from kvcore.node.history import erasure, overlaps
+from kvcore.node.history.store import HistoryStore
+from kvcore.node.prefixes.operations import PrefixOperations
 from kvcore.node.worker import Worker
 from tests.unit.http.test_history import Api, open_api
 
@@ -216,3 +220,84 @@ async def test_no_sequence_brings_back_a_key_without_a_queue(seed: int) -> None:
     """Such a node adds no prefix fences."""
     async with open_api(queue__backend="none", worker__in_node="false") as api:
         await run_random_steps(api, random.Random(seed))
+
+
+@pytest.mark.parametrize("options", [{}, FOR_GOOD])
+@pytest.mark.parametrize("requests", range(1, 7))
+async def test_an_interrupted_erasure_lets_no_undo_bring_keys_back(
+    api: Api, options: dict[str, str], requests: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each request takes one step here. Afterwards, the erasure can go on to its end."""
+    monkeypatch.setattr(erasure, "_REQUEST_S", -1)
+    await api.put("u/1/a", "u/2/a")
+    first = await api.delete("u/")
+    await api.put("u/1/b")
+    await api.delete("u/1/", **options)
+    await api.delete("u/1/", **options)
+
+    after = None
+    for _ in range(requests):
+        _, after = await api.service.eraser.erase("u/1/", is_prefix=True, after=after)
+    await api.undo(first)
+    assert list(await api.values()) == ["u/2/a"]
+
+    while after is not None:
+        _, after = await api.service.eraser.erase("u/1/", is_prefix=True, after=after)
+    assert not any(b"u/1/" in value for value in (await api.rows()).values())
+
+
+async def test_a_deletion_for_good_whose_fence_fails_does_not_affect_an_undo(api: Api) -> None:
+    """Its client was told that nothing was applied."""
+    await api.put("u/1/a")
+    first = await api.delete("u/")
+    with patch.object(api.store, "add_prefix_fence", side_effect=UnavailableError("down", outcome="not-applied")):
+        response = await api.send("DELETE", "/keys", prefix="u/1/", **FOR_GOOD)
+
+    assert response.json()["outcome"] == "not-applied"
+    assert await api.undo(first) == (1, 0, {})
+
+
+async def test_a_recorded_deletion_for_good_never_says_that_it_was_not_applied() -> None:
+    """A node without a queue needs no fence, so the record is the first change."""
+    async with open_api(queue__backend="none", worker__in_node="false") as api:
+        await api.put("u/1/a")
+        await api.delete("u/")
+        await api.put("u/1/b")
+        with patch.object(PrefixOperations, "_scan", side_effect=UnavailableError("down", outcome="not-applied")):
+            outcomes = [(await api.send("DELETE", "/keys", prefix=prefix, **FOR_GOOD)).json() for prefix in "uv"]
+    assert [problem["outcome"] for problem in outcomes] == ["unknown", "not-applied"]
+
+
+@pytest.mark.parametrize("age_s", [0, 3600])
+async def test_an_undo_takes_several_requests_to_read_many_later_deletions(
+    api: Api, age_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store is slow, and two undos take turns. Each request ends in time, and the undos finish."""
+    monkeypatch.setattr(overlaps, "_RECORDS", 2)
+    await api.put("u/1/a", "u/2/a", "v/1/a", "v/2/a")
+    cursors: dict[str, str | None] = {await api.delete(prefix): None for prefix in ("u/", "v/")}
+    for prefix in [*(f"other/{number}/" for number in range(30)), "u/1/"]:
+        await api.delete(prefix)
+    await api.delete("v/1/", **FOR_GOOD)
+    api.skip(age_s)
+
+    read = HistoryStore.read
+    reads = []
+
+    async def read_slowly(*arguments: Any, **options: Any) -> Any:
+        reads[-1] += 1
+        await asyncio.sleep(0.3)
+        return await read(*arguments, **options)
+
+    monkeypatch.setattr(HistoryStore, "read", read_slowly)
+    while cursors and len(reads) < 20:
+        for deletion_id, cursor in list(cursors.items()):
+            reads.append(0)
+            page = (await api.send("POST", "/undo", id=deletion_id, cursor=cursor)).raise_for_status().json()
+            cursors[deletion_id] = page["cursor"]
+            if page["cursor"] is None:
+                del cursors[deletion_id]
+
+    assert max(reads) <= 10
+    assert cursors == {}
+    assert list(await api.values()) == ["u/2/a", "v/2/a"]

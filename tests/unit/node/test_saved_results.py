@@ -32,7 +32,7 @@ LARGE, OTHER = text(50_000), text(50_000, 1)
 LONG_TYPE = "text/" + text(252).decode().strip('"')
 KEYS = [f"{number}/{text(500, number).decode()}" for number in range(1000)]
 CASES: dict[str, tuple[list[Write], list[TransactionOperation], int]] = {
-    "increment": ([], [Patch("a", increment=1)], 48),
+    "increment": ([], [Patch("a", increment=1)], 53),
     "renewal": ([Write("a", LARGE)], [Patch("a", ttl_s=60)], 80),
     "merge": ([Write("a", b'{"x":%s}' % LARGE)], [Patch("a", merge=b'{"y":1}')], 80),
     "read": ([Write("a", LARGE, "text/plain")], [Get("a"), Get("missing"), Check("a", PRESENT), Write("b", LARGE)], 90),

@@ -1,0 +1,1 @@
+UPDATE kvcore_results SET checksum = :checksum, result = :result WHERE rowid = :id;

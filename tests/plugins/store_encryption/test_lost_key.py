@@ -1,0 +1,103 @@
+"""A lost encryption key costs only its values. A key that is merely missing on one node costs nothing."""
+
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from kvcore_store_encryption.settings import parse_keys
+from tests.plugins.store_sqlite.damage import serve_sqlite
+from tests.plugins.store_sqlite.test_layouts import erase
+from tests.support.encrypted_nodes import new_key
+
+LOST, NEW = new_key(), new_key()
+(NEW_ID,) = parse_keys(NEW)
+KEYS = ["plain", "h/put", "h/delete", "h/batch", "h/undo/a", "h/final/a", "undo/a", "earlier/a"]
+
+
+def serve(folder: Path, keys: str) -> Any:
+    """Run a node whose keys under `h/` have a history."""
+    return serve_sqlite(folder / "kvcore.db", plugins__store_encryption__keys=keys, history__prefixes='["h/"]')
+
+
+async def fill(client: httpx.AsyncClient) -> None:
+    """Write keys with versions, a saved result, and a deletion that can be undone."""
+    for key in KEYS * 2:
+        await client.put(f"/kv/{key}", json="old")
+    await client.patch("/kv", json={"data": {"key": "plain", "ttl": None}}, headers={"Idempotency-Key": "once"})
+    await delete_prefix(client, "earlier/")
+
+
+async def delete_prefix(client: httpx.AsyncClient, prefix: str, **options: str) -> str:
+    """Return the id of the deletion."""
+    response = await client.delete("/keys", params={"prefix": prefix, **options})
+    return response.raise_for_status().json()["data"]["deletion_id"]
+
+
+async def test_the_steps_of_the_guide_end_with_a_store_that_needs_only_the_new_key(tmp_path: Path) -> None:
+    """Unreadable keys can be replaced and deleted in every way, and an erasure removes their history."""
+    async with serve(tmp_path, LOST) as client:
+        await fill(client)
+
+    async with serve(tmp_path, f"{NEW} plaintext") as client:
+        assert (await client.get("/kv/h/put")).json()["type"] == "/problems/unreadable-value"
+        for key in ("plain", "h/put", "h/undo/readable"):
+            assert (await client.put(f"/kv/{key}", json="new")).status_code == 200
+        assert len((await client.get("/history", params={"key": "h/put"})).json()["data"]) == 1
+        assert (await client.delete("/kv/h/delete")).status_code == 200
+        batch = {"atomic": True, "operations": [{"op": "put", "key": "h/batch", "value": "new"}]}
+        assert (await client.post("/batch", json=batch)).status_code == 200
+
+        await delete_prefix(client, "h/final/", undo="false")
+        await delete_prefix(client, "undo/")
+        undone = (await client.post("/undo", json={"id": await delete_prefix(client, "h/undo/")})).json()["data"]
+        assert undone["restored"] == 1
+        assert [item["key"] for item in undone["skipped_keys"]] == ["h/undo/a"]
+        assert (await client.get("/deletions")).status_code == 200
+        assert (await erase(client, "earlier/")).status_code == 200
+
+        assert (await erase(client, "")).status_code == 200
+        assert (await client.post("/admin/encryption/rewrite", json={"key_id": NEW_ID})).json()["failures"] == {}
+
+    async with serve(tmp_path, NEW) as client:
+        listed = (await client.get("/keys")).json()["data"]
+        assert [item["key"] for item in listed] == ["h/batch", "h/put", "h/undo/readable", "plain"]
+        for key in KEYS:
+            assert (await client.put(f"/kv/{key}", json="newer")).status_code == 200
+
+
+@pytest.mark.slow
+async def test_an_import_replaces_a_lost_value_of_the_same_version(tmp_path: Path) -> None:
+    """That holds with and without a history."""
+    async with serve(tmp_path, LOST) as client:
+        versions = {key: (await client.put(f"/kv/{key}", json="old")).json()["data"]["version"] for key in KEYS[:2]}
+
+    async with serve(tmp_path, f"{NEW} plaintext") as client:
+        entries = [{"key": key, "value": "old", "version": version} for key, version in versions.items()]
+        (await client.post("/admin/restore", json={"entries": entries})).raise_for_status()
+        assert [(await client.get(f"/kv/{key}")).json() for key in versions] == ["old", "old"]
+
+
+@pytest.mark.slow
+async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path) -> None:
+    """Its undo does not pass over a later deletion that it cannot read, either."""
+    async with serve(tmp_path, NEW) as client:
+        await client.put("/kv/earlier/a", json="first")
+        first = await delete_prefix(client, "earl")
+    async with serve(tmp_path, f"{LOST} {NEW}") as client:
+        await client.put("/kv/h/put", json="old")
+        await delete_prefix(client, "earlier/")
+    async with serve(tmp_path, f"{NEW} {LOST}") as client:
+        await client.put("/kv/newest", json="lets the node start")
+
+    async with serve(tmp_path, NEW) as client:
+        responses = [
+            await client.put("/kv/h/put", json="new"),
+            await client.delete("/keys", params={"prefix": "h/"}),
+            await client.post("/undo", json={"id": first}),
+        ]
+        assert [response.json().get("type") for response in responses] == ["/problems/unreadable-value"] * 3
+
+    async with serve(tmp_path, f"{NEW} {LOST}") as client:
+        assert (await client.get("/kv/h/put")).json() == "old"
