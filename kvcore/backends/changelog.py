@@ -1,11 +1,13 @@
 """The contract of a store's change log."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
-from kvcore.model import ZERO, Mutation, Version
+from kvcore.model import ZERO, Entry, Mutation, Version
+
+T = TypeVar("T")
 
 ChangeRecord = Mapping[str, Version]
 """The keys that one transaction has changed, with their new versions. A record is never empty."""
@@ -53,6 +55,26 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
     purge_horizon: Version = ZERO
 
 
+class StoreView(Protocol):
+    """A store as it was at one moment: see `ChangeLog.log_snapshot`."""
+
+    async def log_watermarks(self) -> HighWatermarks:
+        """Do the same as `ChangeLog.log_watermarks`."""
+        ...
+
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        """Do the same as `ChangeLog.log_headers`."""
+        ...
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
+        """Do the same as `ChangeLog.log_records`."""
+        ...
+
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        """Do the same as `Store.get`."""
+        ...
+
+
 class ChangeLog(Protocol):
     """The capability CHANGES of a store.
 
@@ -85,9 +107,30 @@ class ChangeLog(Protocol):
         """Return each record, or None if it does not exist."""
         ...
 
+    async def log_snapshot(self, read: Callable[[StoreView], Awaitable[T]]) -> T:
+        """Call `read` with a view in which the log and the entries stay as they are, and return its result.
+
+        The view has every write that has returned before this call, and all or nothing of each other transaction. It
+        must not hold up writes. In SQL, this is a read-only transaction with the isolation level REPEATABLE READ.
+
+        `read` makes a few calls to the view, one at a time, and waits for nothing else. The store may call it again
+        with a new view, for example after a conflict. If `read` raises, end the snapshot and pass the exception on.
+
+        The default uses the store itself as the view. That is a snapshot only if its reads never wait, as in memory.
+        Otherwise watchers still get nothing wrong, but do not catch up while one of their keys changes all the time.
+        """
+        return await read(cast("StoreView", self))
+
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         """Remove records atomically, if they exist.
 
         The core passes only the oldest records of a partition, and never its last record.
         """
         ...
+
+
+async def read_in_snapshot(log: ChangeLog, read: Callable[[StoreView], Awaitable[T]]) -> T:
+    """Call `log.log_snapshot`, or its default if the store neither has the method nor inherits from `ChangeLog`."""
+    if hasattr(log, "log_snapshot"):
+        return await log.log_snapshot(read)
+    return await ChangeLog.log_snapshot(log, read)

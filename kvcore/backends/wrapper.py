@@ -16,13 +16,21 @@ from __future__ import annotations
 import logging
 import re
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.changelog import ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId
+from kvcore.backends.changelog import (
+    ChangeLog,
+    ChangeRecord,
+    ChangeRecordHeader,
+    HighWatermarks,
+    RecordId,
+    StoreView,
+    read_in_snapshot,
+)
 from kvcore.backends.factory import require
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.reports import Reports, SavedReport
@@ -43,6 +51,8 @@ _RESULT_LABEL: Final = b"\0wrapped"
 An encoded result goes on with the wrapper's name, a space and the data. A result that cannot be decoded goes on with a
 space and the reason. A plain result begins with 8 bytes of a hash, so in practice it never begins like this.
 """
+
+T = TypeVar("T")
 
 
 class UnreadableEntry(Entry, frozen=True, gc=False):
@@ -218,9 +228,16 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         return Limits(max_key_bytes=limits.max_key_bytes, max_value_bytes=max_value_bytes)
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        return self._decode_entries(keys, await self.inner.get(keys))
+
+    async def log_snapshot(self, read: Callable[[StoreView], Awaitable[T]]) -> T:
+        log = require(self.inner, Capability.CHANGES)
+        return await read_in_snapshot(log, lambda view: read(_DecodedView(view, self._decode_entries)))
+
+    def _decode_entries(self, keys: Sequence[str], stored_entries: Sequence[Entry | None]) -> Sequence[Entry | None]:
         entries: list[Entry | None] = []
         size_bytes = 0
-        for key, stored in zip(keys, await self.inner.get(keys), strict=False):
+        for key, stored in zip(keys, stored_entries, strict=False):
             entry = None if stored is None else self.decode_entry(key, stored)
             entries.append(entry)
 
@@ -334,6 +351,28 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
 
     async def servers(self) -> Sequence[ServerState]:
         return await require(self.inner, Capability.STATUS).servers()
+
+
+class _DecodedView:
+    """A snapshot of the store `inner`, with the entries that a wrapper's `get` would return."""
+
+    def __init__(
+        self, inner: StoreView, decode: Callable[[Sequence[str], Sequence[Entry | None]], Sequence[Entry | None]]
+    ) -> None:
+        self._inner = inner
+        self._decode = decode
+
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        return self._decode(keys, await self._inner.get(keys))
+
+    async def log_watermarks(self) -> HighWatermarks:
+        return await self._inner.log_watermarks()
+
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        return await self._inner.log_headers(ids)
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
+        return await self._inner.log_records(ids)
 
 
 def iter_wrappers(store: Store) -> Iterator[StoreWrapper]:

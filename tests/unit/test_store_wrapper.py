@@ -88,7 +88,7 @@ async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
     member = getattr(wrapper, name)
     if isinstance(vars(StoreWrapper)[name], property):
         assert member is getattr(inner, name)
-    elif name not in ("get", "apply", "transact", "scan"):  # these transform values: the suite covers them
+    elif name not in ("get", "apply", "transact", "scan", "log_snapshot"):  # the suite covers those with values
         arguments = [object() for _ in inspect.signature(member).parameters]
         result: Any = member(*arguments)
         result = await result if inspect.isawaitable(result) else result
