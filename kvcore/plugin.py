@@ -137,7 +137,7 @@ from kvcore.wire.validation.strict_json import check_json
 if TYPE_CHECKING:
     from kvcore.cli._connection import Connection, connected
     from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
-    from kvcore.cli._restored_tokens import print_restored_tokens
+    from kvcore.cli._restored_tokens import can_keep_tokens, print_restored_tokens
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
 
@@ -266,6 +266,7 @@ __all__ = (
     "Write",
     "WriteResult",
     "build_change_record",
+    "can_keep_tokens",
     "check_json",
     "connected",
     "derive_store_id",
@@ -305,6 +306,7 @@ _LAZY: Final = {
     "print_message": "kvcore.cli._output",
     "progress_bar": "kvcore.cli._output",
     "show": "kvcore.cli._output",
+    "can_keep_tokens": "kvcore.cli._restored_tokens",
     "print_restored_tokens": "kvcore.cli._restored_tokens",
     "ConfigFile": "kvcore.cli.settings",
     "load_plugin_settings": "kvcore.cli.settings",

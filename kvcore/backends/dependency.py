@@ -6,6 +6,7 @@ from typing import Literal
 import msgspec
 
 from kvcore.backends.store import Store
+from kvcore.model import Entry
 
 DependencyState = Literal["used", "missing", "given-up"]
 """What the settings of a process say about a dependency.
@@ -27,9 +28,12 @@ class Dependency(msgspec.Struct, frozen=True, kw_only=True):
         inspect: Looks at the data for signs that the process cannot serve it, even if the store remembers nothing. It
             takes the store without its wrappers, and returns the message of the refusal or an empty string. It is
             called at each start, also if the dependency is given up, so it must read only a few keys.
+        describe_need: Takes an entry of the store without its wrappers, and says what a process needs to read it, such
+            as the id of an encryption key. It must work without settings. A restore compares two entries with it.
     """
 
     name: str
     get_state: Callable[[], DependencyState]
     refusal: str
     inspect: Callable[[Store], Awaitable[str]] | None = None
+    describe_need: Callable[[Entry], str] | None = None

@@ -18,6 +18,7 @@ from kvcore.backends.reports import Reports
 from kvcore.backends.status import Status
 from kvcore.backends.store import Listing, PrefixFences, Store
 from kvcore.errors import PluginError, UnsupportedError
+from kvcore.model import Entry
 from kvcore.system.extras import install_hint, require_server
 from kvcore.system.places import describe_error
 
@@ -59,6 +60,11 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
             if the settings cannot work, but does not raise if the server is down. If both this backend and the store
             have the capability IDENTITY, it gets an `IdentityTracker` as a second argument.
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
+        inspect: Replaces `open` when `kvctl doctor` checks whether a process would start, so it must change nothing,
+            and must work while a node runs. It takes the settings and an `IdentityTracker`, and returns an async
+            context manager. A store yields a `Store` that can read and list, or None if it has no data yet. A cache or
+            a queue only compares the store's identity with the one that it has saved, and tells the tracker. Without
+            this function, the doctor opens a store with `open`, and asks no cache or queue.
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
             has applied. It must be safe to run in several processes at once. If it raises `NotReadyError`,
             `kvctl store migrate` waits and calls it again.
@@ -66,6 +72,8 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
             the settings and an `IdentityTracker`, and returns a message that says what it has done. The store is called
             first: it increases its `accepted_at_ms`, if it keeps one, and passes its identity to the tracker. The queue
             is called next, and makes that store its owner.
+        read_replaced: Takes the settings of a shared store and a key. It returns the key's entry in the database that a
+            restore has replaced, or None. `kvctl store accept` takes the stored tokens from there.
         describe: Takes the settings of a store and says where its data is, such as the path of a file, without a
             password. It does not connect. `kvctl store` prints the result, so that an operator notices a wrong store.
         schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
@@ -77,8 +85,10 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     settings: type[msgspec.Struct]
     open: Callable[..., AbstractAsyncContextManager[B]]
     diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
+    inspect: Callable[[Any, IdentityTracker], AbstractAsyncContextManager[Store | None]] | None = None
     migrate: Callable[[Any], Coroutine[Any, Any, Sequence[str]]] | None = None
     accept: Callable[[Any, IdentityTracker], Coroutine[Any, Any, str]] | None = None
+    read_replaced: Callable[[Any, str], Coroutine[Any, Any, Entry | None]] | None = None
     describe: Callable[[Any], str] | None = None
     schemes: tuple[str, ...] = ()
 

@@ -11,7 +11,7 @@ import typer
 from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import NotReadyError, UnsupportedError
+from kvcore.errors import NotReadyError, SettingsError, UnsupportedError
 
 if TYPE_CHECKING:
     from kvcore.backends.factory import BackendFactory
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from kvcore.registry import PluginRegistry
 
 app = typer.Typer(
-    name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
+    name="store",
+    help="Migrate the store, accept a restored one, or let it forget a plugin.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 
@@ -99,7 +102,8 @@ def accept(
     follow within 15 seconds if their settings lead to this database. Stop all others first.
 
     If the server still has the old database under the name `replaced`, this database gets its stored tokens, so that
-    revoked tokens stay revoked. The command lists the stored tokens that are valid afterwards.
+    revoked tokens stay revoked, but only if these settings can read them. The command lists the stored tokens that are
+    valid afterwards.
 
     \b
     kvctl store accept --config /etc/kvcore.toml
@@ -107,6 +111,7 @@ def accept(
     """
     from kvcore.backends.capabilities import Capability
     from kvcore.backends.identity import IdentityTracker
+    from kvcore.cli._restored_tokens import restore_tokens
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     _print_store(plugins.choose("store", resolved.settings.store.backend), resolved.backends["store"])
@@ -127,20 +132,71 @@ def accept(
 
     # The store's step puts its identity into the tracker. The queue's step then binds the queue to that identity.
     tracker = IdentityTracker()
+    # Any other store may be in use by a node, and has its own command for a restore.
+    is_shared = Capability.SHARED in plugins.choose("store", resolved.settings.store.backend).capabilities
     results = {}
     for kind, step in steps.items():
         results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
+        if kind == "store" and is_shared:  # at once, because the queue may fail after nodes have begun to serve
+            asyncio.run(restore_tokens(resolved, plugins))
     show(results, "\n".join(results.values()), as_json=as_json)
 
-    # Any other store may be in use by a node, and has its own command for a restore.
-    if Capability.SHARED in plugins.choose("store", resolved.settings.store.backend).capabilities:
-        asyncio.run(_print_stored_tokens(resolved, plugins))
+
+@app.command()
+def forget(
+    name: Annotated[str, typer.Argument(help="The dependency, as the refusal of the node names it.")],
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    yes: Yes = False,
+    as_json: AsJson = False,
+) -> None:
+    """Let the store forget that it depends on a plugin which can no longer be installed, so that nodes start again.
+
+    Use the same settings as `kvctl serve`. First stop all processes that still have the plugin, or the store remembers
+    it again. Values that the plugin has encoded stay unreadable.
+
+    \b
+    kvctl store forget audit --config /etc/kvcore.toml
+    """
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    _print_store(plugins.choose("store", resolved.settings.store.backend), resolved.backends["store"])
+
+    orphans = asyncio.run(_list_orphans(resolved, plugins, name))
+    if name not in orphans:
+        others = f", but on {', '.join(map(repr, sorted(orphans)))}" if orphans else ""
+        raise SettingsError(f"this store does not depend on {name!r}{others}")
+
+    confirm(f"Nodes will serve this store without the rules of {name!r}. Forget it?", yes=yes)
+    asyncio.run(_forget(resolved, plugins, name))
+    show({"forgotten": name}, f"the store no longer depends on {name!r}", as_json=as_json)
 
 
-async def _print_stored_tokens(resolved: "ResolvedSettings", plugins: "PluginRegistry") -> None:
-    from kvcore.cli._restored_tokens import print_tokens, read_tokens
+async def _list_orphans(resolved: "ResolvedSettings", plugins: "PluginRegistry", name: str) -> set[str]:
+    """Return what the store remembers and no installed plugin provides. Refuse `name` if a setting can give it up."""
+    from kvcore.backends.identity import IdentityTracker
+    from kvcore.cli._refusals import inspect_backend
+    from kvcore.node.dependencies import collect_dependencies, list_remembered
+
+    plugins.refuse_broken()  # a broken plugin provides nothing, although it is installed
+    async with inspect_backend(resolved, plugins, "store", IdentityTracker()) as store:
+        if store is None:
+            return set()
+
+        known = {dependency.name: dependency for dependency in collect_dependencies(resolved, plugins, store)}
+        if name in known:
+            raise SettingsError(f"give {name!r} up with a setting instead, as its refusal says: {known[name].refusal}")
+        return await list_remembered(store, [name]) - known.keys()
+
+
+async def _forget(resolved: "ResolvedSettings", plugins: "PluginRegistry", name: str) -> None:
+    from kvcore.node.dependencies import write_rows
 
     async with AsyncExitStack() as stack:
-        name = resolved.settings.store.backend
-        store = await plugins.open_component(stack, "store", name, resolved.backends["store"])
-        print_tokens(await read_tokens(plugins.wrap_store(store, resolved)))
+        store = await plugins.open_component(
+            stack, "store", resolved.settings.store.backend, resolved.backends["store"]
+        )
+        await write_rows(plugins.wrap_store(store, resolved), {name: False})

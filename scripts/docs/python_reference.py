@@ -48,7 +48,7 @@ _PLUGIN_TASKS: Final = {
     "Decode data": "check_json detect_media_type json_decoder msgpack_decoder",
     "Check tokens": "Grant Scope AuthenticatorFactory Authenticator",
     "Add commands": """connected Connection ConfigFile load_settings load_plugin_settings AsJson show format_table
-        print_message print_restored_tokens progress_bar""",
+        print_message can_keep_tokens print_restored_tokens progress_bar""",
     "Wrap the store": "StoreWrapper UnreadableEntry unreadable_result strip_labels RESULT_TTL_S",
     "Make a store remember a plugin": "Dependency DependencyState DEPENDENCY_ROWS",
     "Export traces": "TracerFactory Tracer Span SpanKind",

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from typer.testing import Result
 
 from deploy.servers.nodes import running_node
 from deploy.servers.postgresql import PostgresServer, find_postgres_executable
@@ -18,6 +19,12 @@ from tests.support.kvctl import kvctl
 from tests.support.tokens import new_token, write_token_file
 
 GUIDE = (Path(__file__).parents[2] / "docs/operate/operations.md").read_text(encoding="utf-8")
+KEYS = {"A": new_key(), "B": new_key(), "plaintext": "plaintext"}
+
+
+def spell(names: str) -> str:
+    """Return the setting for the encryption keys of these names."""
+    return " ".join(KEYS[name] for name in names.split())
 
 
 class Service:
@@ -28,9 +35,10 @@ class Service:
         self.settings = {"auth.file": str(write_token_file(folder, operator=self._token)), **settings}
 
     @contextmanager
-    def run(self) -> Iterator[Client]:
-        """Start the node, and yield a client of its operator."""
-        with running_node(self.settings) as node, Client(node.url, token=self._token) as client:
+    def run(self, keys: str = "") -> Iterator[Client]:
+        """Start the node with the encryption keys of these names, and yield a client of its operator."""
+        encryption = {"plugins.store_encryption.keys": spell(keys)} if keys else {}
+        with running_node(self.settings | encryption) as node, Client(node.url, token=self._token) as client:
             yield client
 
 
@@ -60,79 +68,153 @@ def stored_names(client: Client) -> list[str]:
     return [token.name for token in client.admin.tokens().data if token.source == "store"]
 
 
+class Sqlite:
+    """Backs up and restores a SQLite store."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path, self._backup = folder / "kv.db", folder / "backup.db"
+        self.settings = {"store.sqlite.path": str(self._path)}
+
+    def back_up(self) -> None:
+        assert kvctl("sqlite", "backup", self._backup, "--path", self._path).exit_code == 0
+
+    def drop(self) -> None:
+        for file in self._path.parent.glob("kv.db*"):
+            file.unlink()
+
+    def damage(self) -> None:
+        self.drop()
+        self._path.write_bytes(b"garbage" * 1000)
+
+    def restore(self, variables: dict[str, str]) -> Result:
+        return kvctl("sqlite", "restore", self._backup, "--path", self._path, stdin=None, **variables)
+
+
+class Postgres:
+    """Backs up and restores a PostgreSQL store, with the commands of the guide."""
+
+    def __init__(self, folder: Path, server: PostgresServer) -> None:
+        self._folder, self._server = folder, server
+        self.settings = {"store.backend": "postgres", "store.postgres.url": server.url("kvcore")}
+        # With a queue, the fencing tokens depend on `kvctl store accept`, and not on the start of the node.
+        self.settings |= {"queue.backend": "memory", "worker.in_node": "true"}
+
+        self.drop()
+        server.execute("DROP DATABASE IF EXISTS replaced WITH (FORCE)")
+        server.execute("CREATE DATABASE kvcore")
+
+    def _run_guide(self, first_word: str) -> None:
+        variables = self._server._environment(self._server.primary)
+        variables["PATH"] = f"{Path(find_postgres_executable('pg_dump')).parent}:{os.environ['PATH']}"
+        (commands,) = re.findall(rf"```console\n *({first_word} [^`]*)```", GUIDE)
+        command = ["sh", "-c", commands.replace("/backup/", "")]
+        subprocess.run(command, cwd=self._folder, env=variables, check=True, capture_output=True)
+
+    def back_up(self) -> None:
+        self._run_guide("pg_dump")
+
+    def drop(self) -> None:
+        self._server.execute("DROP DATABASE IF EXISTS kvcore WITH (FORCE)")
+
+    def damage(self) -> None:
+        self._server.execute("UPDATE kvcore_entries SET value = 'garbage' WHERE value IS NOT NULL", database="kvcore")
+
+    def restore(self, variables: dict[str, str]) -> Result:
+        self._run_guide("createdb")
+        return kvctl("store", "accept", "--store", self._server.url("kvcore"), "--yes", stdin=None, **variables)
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[PostgresServer]:
+    """Yield a server on which the tests may rename databases."""
+    with required(PostgresServer) as server:
+        yield server
+
+
+RESTORES = [
+    # The encryption keys at the backup, after it, and of the restore; the old database; whether its tokens are kept.
+    ("", "", "", "intact", True),
+    ("", "B plaintext", "", "intact", False),
+    ("", "B plaintext", "B plaintext", "intact", True),
+    ("", "B plaintext", "B", "intact", True),
+    ("", "", "", "damaged", False),
+    ("", "", "", "absent", False),
+    ("", "", "", "of another service", False),
+    ("A", "A", "A", "intact", True),
+    ("A", "B A", "A", "intact", False),
+    ("A", "B A", "B A", "intact", True),
+    ("A", "plaintext A", "A", "intact", False),
+    ("A", "A", "A", "damaged", False),
+    ("A", "A", "A", "absent", False),
+    # The command lacks the keys of the node.
+    ("A", "A", "", "intact", True),
+    ("A", "B A", "", "intact", False),
+    ("A", "plaintext A", "", "intact", False),
+    ("A", "A", "no such file", "intact", True),
+]
+
+
 @pytest.mark.parametrize(
-    ("old_database", "is_encrypted"),
+    ("kind", "at_backup", "later", "at_restore", "old_database", "is_kept"),
     [
-        ("intact", False),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in [("intact", True), ("absent", False), ("absent", True), ("garbage", False), ("other", False)]
-        ),
+        pytest.param(kind, *row, marks=() if (kind, row) == ("sqlite", RESTORES[0]) else pytest.mark.slow)
+        for kind in ("sqlite", "postgres")
+        for row in RESTORES
+        if kind == "sqlite" or "no such file" not in row  # `kvctl store accept` refuses settings that are not valid
     ],
 )
-def test_sqlite(tmp_path: Path, old_database: str, is_encrypted: bool) -> None:
-    """The tokens of the old database stay. If it has none of this service, the command lists those of the backup."""
-    path, backup, key = tmp_path / "kv.db", tmp_path / "backup.db", new_key()
-    encryption = {"plugins.store_encryption.keys": key} if is_encrypted else {}
-    service = Service(tmp_path, {"store.sqlite.path": str(path), **encryption})
-    with service.run() as client:
-        before_backup(client)
-        assert kvctl("sqlite", "backup", backup, "--path", path).exit_code == 0
-        highest = after_backup(client)
+def test_a_good_backup_restores(
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    *,
+    kind: str,
+    at_backup: str,
+    later: str,
+    at_restore: str,
+    old_database: str,
+    is_kept: bool,
+) -> None:
+    """The tokens of the old database stay if the restored store can read them. Otherwise those of the backup apply."""
+    store = Sqlite(tmp_path) if kind == "sqlite" else Postgres(tmp_path, request.getfixturevalue("postgres"))
+    service = Service(tmp_path, store.settings)
 
-    if old_database != "intact":
-        for file in tmp_path.glob("kv.db*"):
-            file.unlink()
-    if old_database == "garbage":
-        path.write_bytes(b"garbage" * 1000)
-    elif old_database == "other":
+    with service.run(at_backup) as client:
+        client.put("order", 1, ack="stored")
+        before_backup(client)
+        store.back_up()
+        if later == at_backup:
+            highest = after_backup(client)
+    if later != at_backup:
+        with service.run(later) as client:
+            highest = after_backup(client)
+
+    if old_database == "damaged":
+        store.damage()
+    elif old_database != "intact":
+        store.drop()
+    if old_database == "of another service":
+        if kind == "postgres":
+            request.getfixturevalue("postgres").execute("CREATE DATABASE kvcore")
         with service.run() as client:
             client.admin.create_token("foreign", scopes=["read"])
 
-    variables = {"KVCORE_PLUGINS__STORE_ENCRYPTION__KEYS": key} if is_encrypted else {}
-    result = kvctl("sqlite", "restore", backup, "--path", path, stdin=None, **variables)
+    if at_restore == "no such file":
+        result = store.restore({"KVCORE_PLUGINS__STORE_ENCRYPTION__KEYS_FILE": str(tmp_path / "lost")})
+    else:
+        result = store.restore({"KVCORE_PLUGINS__STORE_ENCRYPTION__KEYS": spell(at_restore)} if at_restore else {})
     assert result.exit_code == 0, result.stderr
-    is_kept = old_database == "intact"
-    assert ("stay revoked" if is_kept else "now valid: 'leaked', 'shop'") in result.stderr
 
-    with service.run() as client:
+    if is_kept:
+        assert "stay revoked" in result.stderr
+    elif at_backup and not at_restore:
+        assert "check `kvctl token list`" in result.stderr
+    else:
+        assert "now valid: 'leaked', 'shop'" in result.stderr
+
+    with service.run(later if is_kept else at_backup) as client:
+        assert client.get("order").data == b"1"
         assert stored_names(client) == (["shop", "successor"] if is_kept else ["leaked", "shop"])
         assert take_lock(client) > highest
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_old_database", [True, False])
-def test_postgresql(tmp_path: Path, has_old_database: bool) -> None:
-    """The commands of the guide do the same."""
-    with required(PostgresServer) as server:
-        url = server.url("kvcore")
-        variables = server._environment(server.primary)
-        variables["PATH"] = f"{Path(find_postgres_executable('pg_dump')).parent}:{os.environ['PATH']}"
-
-        def run_guide(first_word: str) -> None:
-            (commands,) = re.findall(rf"```console\n *({first_word} [^`]*)```", GUIDE)
-            commands = commands.replace("/backup/", "")
-            subprocess.run(["sh", "-c", commands], cwd=tmp_path, env=variables, check=True, capture_output=True)
-
-        # With a queue, the fencing tokens depend on `kvctl store accept`, and not on the start of the node.
-        queue = {"queue.backend": "memory", "worker.in_node": "true"} if has_old_database else {}
-        service = Service(tmp_path, {"store.backend": "postgres", "store.postgres.url": url, **queue})
-        with service.run() as client:
-            before_backup(client)
-            run_guide("pg_dump")
-            highest = after_backup(client)
-
-        run_guide("createdb")
-        if not has_old_database:
-            server.execute("DROP DATABASE replaced")
-        result = kvctl("store", "accept", "--store", url, "--yes")
-        assert result.exit_code == 0, result.stderr
-
-        expected = ["shop", "successor"] if has_old_database else ["leaked", "shop"]
-        assert f"now valid: {expected[0]!r}, {expected[1]!r}" in result.stderr
-        with service.run() as client:
-            assert stored_names(client) == expected
-            assert take_lock(client) > highest
 
 
 @pytest.mark.slow

@@ -34,8 +34,10 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             settings=settings,
             open=LazyImport("kvcore_store_cockroach.store:open_store", extra="postgres"),
             diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
+            inspect=LazyImport("kvcore_store_cockroach.store:inspect_store", extra="postgres"),
             migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
-            accept=LazyImport("kvcore_store_cockroach.restore:accept", extra="postgres"),
+            accept=LazyImport("kvcore_store_cockroach.servers:accept", extra="postgres"),
+            read_replaced=LazyImport("kvcore_store_cockroach.restore:read_replaced", extra="postgres"),
             describe=LazyImport("kvcore_store_cockroach.target:describe", extra="postgres"),
         )
         for settings in (CockroachSettings, PostgresSettings)

@@ -63,6 +63,7 @@ class Servers:
     def __init__(
         self, settings: PgwireSettings, tracker: IdentityTracker, in_use: Callable[[], Iterable[ServerAddress]]
     ) -> None:
+        self.marks_servers = True
         self._settings = settings
         self._tracker = tracker
         self._in_use = in_use
@@ -139,7 +140,7 @@ class Servers:
             self._check_rivals(connection)
 
         async with time_limit(self._settings):
-            await _observe_and_mark(connection, self._tracker)
+            await self._observe_and_mark(connection)
 
         # The cache may have recorded a newer identity of the store, so wait until it has been asked.
         await self._tracker.compared.wait()
@@ -262,7 +263,7 @@ class Servers:
                 await identify(connection)
                 # If the process has no identity yet, `admit` chooses it after all servers have replied.
                 if self._tracker.newest is not None:
-                    await _observe_and_mark(connection, self._tracker)
+                    await self._observe_and_mark(connection)
         except StandbyError as error:
             reply = _Reply(ServerState(address=str(address), role="standby", status="up", version=error.version))
         except psycopg.Error as error:
@@ -274,6 +275,18 @@ class Servers:
             )
 
         self._replies[address] = reply
+
+    async def _observe_and_mark(self, connection: Connection) -> None:
+        """Call `observe`. If the server has been replaced, mark it, so that other processes refuse it too."""
+        observe(connection, self._tracker)
+        if not self.marks_servers:
+            return
+
+        newest = self._tracker.newest or connection.identity
+        is_unmarked = str(newest) > max(str(connection.identity), connection.replaced_by)
+        if newest.id == connection.identity.id and is_unmarked and connection.server.kind == "PostgreSQL":
+            with suppress(psycopg.Error):  # the server may be read-only
+                await connection.run("mark_replaced", {"newest": str(newest), "id": newest.id}, prepare=False)
 
 
 async def identify(connection: Connection) -> None:
@@ -303,17 +316,6 @@ def observe(connection: Connection, tracker: IdentityTracker) -> None:
         # This database user is not allowed to read the timeline, but a process with another user may have reported it.
         # Assume that the server has the newest timeline that is known.
         connection.identity = replace(connection.identity, timeline=tracker.newest.timeline)
-
-
-async def _observe_and_mark(connection: Connection, tracker: IdentityTracker) -> None:
-    """Call `observe`. If the server has been replaced, mark it, so that other processes refuse it too."""
-    observe(connection, tracker)
-
-    newest = tracker.newest or connection.identity
-    is_unmarked = str(newest) > max(str(connection.identity), connection.replaced_by)
-    if newest.id == connection.identity.id and is_unmarked and connection.server.kind == "PostgreSQL":
-        with suppress(psycopg.Error):  # the server may be read-only
-            await connection.run("mark_replaced", {"newest": str(newest), "id": newest.id}, prepare=False)
 
 
 def describe_mismatch(identity: StoreIdentity, tracker: IdentityTracker) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from itertools import accumulate
 from typing import ClassVar, Final
 
@@ -57,14 +57,22 @@ _IDS_PER_PARTITION: Final = 1 << 48
 
 
 @asynccontextmanager
-async def open_store(settings: PgwireSettings, tracker: IdentityTracker | None = None) -> AsyncIterator[PgwireStore]:
+async def open_store(
+    settings: PgwireSettings, tracker: IdentityTracker | None = None, *, marks_servers: bool = True
+) -> AsyncIterator[PgwireStore]:
     """Yield the store. It connects in the background: no server has to be up."""
     database = Database(settings, tracker)
+    database.servers.marks_servers = marks_servers
     await database.open()
     try:
         yield PgwireStore(database, settings)
     finally:
         await database.aclose()
+
+
+def inspect_store(settings: PgwireSettings, tracker: IdentityTracker) -> AbstractAsyncContextManager[PgwireStore]:
+    """Open the store so that it writes nothing by itself: see `BackendFactory.inspect`."""
+    return open_store(settings, tracker, marks_servers=False)
 
 
 class PgwireStore(Store, Status):

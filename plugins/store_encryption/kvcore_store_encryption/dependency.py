@@ -48,15 +48,19 @@ _WITHOUT_PLAINTEXT: Final = (
 
 def build_dependency(settings: EncryptionSettings | None) -> Dependency:
     """Return the dependency of a process with these settings, or of a process in which the plugin is off."""
+    build = partial(Dependency, name=WRAPPER_NAME, refusal=_WITHOUT_KEYS, describe_need=_name_key)
     if settings is None:
-        return Dependency(name=WRAPPER_NAME, get_state=lambda: "missing", refusal=_WITHOUT_KEYS, inspect=_find_values)
+        return build(get_state=lambda: "missing", inspect=_find_values)
 
     def get_state() -> DependencyState:
         first_key_id = next(iter(parse_keys(settings.keys.reveal())))
         return "given-up" if first_key_id == PLAINTEXT else "used"
 
-    inspect = partial(_find_unreadable_values, settings)
-    return Dependency(name=WRAPPER_NAME, get_state=get_state, refusal=_WITHOUT_KEYS, inspect=inspect)
+    return build(get_state=get_state, inspect=partial(_find_unreadable_values, settings))
+
+
+def _name_key(entry: Entry) -> str:
+    return read_key_id(entry.value or b"") if _is_encrypted(entry) else PLAINTEXT
 
 
 async def _find_values(store: Store) -> str:

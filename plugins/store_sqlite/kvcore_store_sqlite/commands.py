@@ -80,7 +80,8 @@ def restore(
     """Check a backup and replace the database with it. No node may be using the database.
 
     The old database is kept under a new name in the same folder. The new file gets the owner of the old file, and
-    its stored tokens. If those cannot be read, or belong to another service, the command lists those of the backup.
+    its stored tokens. If the restored database could not read those, or they belong to another service, the command
+    lists those of the backup. So run it with the encryption keys that the node will have.
 
     \b
     kvctl sqlite restore /backup/kvcore.db

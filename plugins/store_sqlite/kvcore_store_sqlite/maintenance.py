@@ -75,7 +75,7 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
         raise SettingsError(f"{file} is the database itself; choose a backup")
 
     source = file.resolve()
-    tokens = CurrentTokens(path)
+    tokens = CurrentTokens(path, config)
     result = _examine(source)
     if result.damage and allow_damaged:
         _replace_with_intact_keys(path, source, as_json, tokens, config)

@@ -1,21 +1,22 @@
 """Keeps a restore from bringing back revoked tokens.
 
-One row has all stored tokens, and each change gives it a higher version. So a restore copies that row from the database
-that it replaces, which works even if the row is encrypted.
+One row has all stored tokens, so a restore copies that row from the database that it replaces. `can_keep_tokens`
+decides whether the restored database can use the row.
 """
 
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import apsw
 
-from kvcore.plugin import TOKENS_ROW, Entry, Mutation, SettingsError, UnreadableEntry
+from kvcore.plugin import TOKENS_ROW, Entry, Mutation, SettingsError, UnreadableEntry, can_keep_tokens
 from kvcore_store_sqlite import rows
 from kvcore_store_sqlite.copies import read_database
 
 
 class CurrentTokens:
-    """The stored tokens of the database at `path`, which may be missing or damaged.
+    """The stored tokens of the database at `path`, which may be missing or damaged. `config` has its settings.
 
     Create this before you lock the database, because closing a connection releases the lock: see `locking`.
 
@@ -24,7 +25,8 @@ class CurrentTokens:
         restored: The row of the new database, if `copy_to` has left it as it was.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, config: Path | None) -> None:
+        self._config = config
         self.are_kept = False
         self.restored: Entry | None = None
         self._seed: int | None = None
@@ -33,15 +35,15 @@ class CurrentTokens:
             self._seed, self._entry = _read(connection)
 
     def copy_to(self, new_path: Path) -> None:
-        """Put the tokens into a restored database, unless that is another service's or has newer tokens."""
+        """Put the tokens into a restored database, unless that is another service's or cannot use them."""
         with closing(apsw.Connection(str(new_path))) as connection, connection:
             seed, restored = _read(connection)
             current = self._entry if seed == self._seed else None
-            if current is None or (restored is not None and restored.version > current.version):
-                self.restored = restored
-            else:
+            if current is not None and can_keep_tokens(current, partial(rows.read, connection), self._config):
                 rows.write(connection, [Mutation(TOKENS_ROW, current)])
                 self.are_kept = True
+            else:
+                self.restored = restored
 
 
 def _read(connection: apsw.Connection) -> tuple[int, Entry | None]:
