@@ -63,6 +63,9 @@ def doctor(
     prefix: Annotated[
         str | None, prefix_flag(f"With --exercise: how the temporary keys begin. Default: {_EXERCISE_PREFIX}")
     ] = None,
+    is_worker: Annotated[
+        bool, typer.Option("--worker", help="Check whether `kvctl worker` would start, instead of `kvctl serve`.")
+    ] = False,
     store: StoreUrl = None,
     cache: CacheUrl = None,
     queue: QueueUrl = None,
@@ -73,8 +76,8 @@ def doctor(
 ) -> None:
     """Find problems, and say how to solve them. If there is an error, the exit code is 1.
 
-    Without --url or KVCORE_URL it checks the servers of the cache, the queue and the store, with the same settings as
-    `kvctl serve`. It does not change any data, and no node has to run.
+    Without --url or KVCORE_URL it checks the servers of the cache, the queue and the store, and whether `kvctl serve`
+    would start with the same settings. It changes no data and starts no plugin, and a node may be running or not.
 
     With a URL it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
     writes reach the store. With a token of the scope admin, it checks every process that `kvctl status` shows.
@@ -97,8 +100,9 @@ def doctor(
 
     sections: list[TierFindings | NodeFindings | ExerciseFindings] = []
     summary = ""
-    has_server_options = profile or config or overrides or store or cache or queue
+    has_server_options = profile or config or overrides or store or cache or queue or is_worker
     if not url or has_server_options:
+        from kvcore.cli._refusals import add_refusals, check_machine
         from kvcore.node.admin.doctor import examine
 
         with hold_records():
@@ -106,9 +110,11 @@ def doctor(
             resolved, plugins = load_settings(profile, config, overrides, tiers)
             with suppress(PluginError):  # `examine` reports the broken plugins
                 check_plugins(ctx, resolved, plugins)
+            local_findings = check_machine(resolved, plugins, is_worker=is_worker, has_config_option=config is not None)
 
         print_message("checking the servers of cache, queue and store")
-        sections += asyncio.run(examine(resolved, plugins))
+        examined = asyncio.run(examine(resolved, plugins))
+        sections += asyncio.run(add_refusals(examined, local_findings, resolved, plugins, is_worker=is_worker))
     elif not exercise:
         print_message("to check the servers of cache, queue and store too, add --config or --profile")
 

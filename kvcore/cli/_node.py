@@ -12,6 +12,7 @@ import typer
 from kvcore.cli._config import build_plugin_commands
 from kvcore.cli._database_folder import check_folder
 from kvcore.cli._output import ExitCode
+from kvcore.cli._start_checks import check_worker
 from kvcore.cli.settings import (
     CacheUrl,
     ConfigFile,
@@ -22,7 +23,7 @@ from kvcore.cli.settings import (
     hold_records,
     load_settings,
 )
-from kvcore.errors import KvcoreError, SettingsError
+from kvcore.errors import KvcoreError
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -102,13 +103,7 @@ def worker(
     with _handle_early_signals(), hold_records():
         resolved, plugins = load_settings(profile, config, overrides, options)
         build_plugin_commands(plugins, ctx.find_root().command)  # a plugin with a wrong command is broken too
-        _check_queue(resolved, plugins)
-        # This source means that no cache was named, and that the shared store has turned the default cache off.
-        if resolved.sources.get("cache.backend", "").startswith("default with"):
-            raise SettingsError(
-                "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
-                " or use --cache none if they have none"
-            )
+        check_worker(resolved, plugins)
 
         with _configure_logging(resolved, plugins):
             from kvcore.http.server.run import run_worker
@@ -122,20 +117,6 @@ def _handle_early_signals() -> Iterator[None]:
     # Nothing is open yet, so exit at once. During the import of a plugin, an exception would look like its crash.
     with signal_handler("SIGTERM", lambda _: os._exit(0)), signal_handler("SIGHUP", lambda _: None):
         yield
-
-
-def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
-    """Raise SettingsError if the nodes have no queue that another process could read."""
-    from kvcore.backends.capabilities import Capability
-    from kvcore.config.settings import NO_QUEUE
-
-    name = resolved.settings.queue.backend
-    if name == NO_QUEUE or Capability.SHARED not in plugins.choose("queue", name).capabilities:
-        source = resolved.sources.get("queue.backend", "default")
-        raise SettingsError(
-            f"queue.backend = {name!r} ({source}): a worker needs a queue that it shares with the nodes. Name it with --queue."
-            " With the queue memory, run the worker in the node: kvctl serve --with-worker"
-        )
 
 
 @contextmanager

@@ -43,6 +43,11 @@ def accept(settings: Mapping[str, str]) -> str:
     return kvctl("store", "accept", "--yes", *(f"--set={path}={value}" for path, value in settings.items())).output
 
 
+def doctor(settings: Mapping[str, str]) -> str:
+    """Run `kvctl doctor` with the settings of a node, and return its output."""
+    return kvctl("doctor", *(f"--set={path}={value}" for path, value in settings.items())).output
+
+
 @pytest.mark.parametrize("other", ["database", "copy", "sqlite"])
 def test_services_that_share_the_servers_keep_apart(
     other: str, redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database, tmp_path: Path
@@ -71,6 +76,8 @@ def test_services_that_share_the_servers_keep_apart(
                 assert read(second, f"key/{number}") == "second"
             assert "queue.rabbitmq.prefix" in second.get("/health").json()["components"]["queue"]["detail"]
             assert "belong to another database" in second.get("/health/ready").json()["detail"]
+            assert "belong to another database" in doctor(others)
+            assert "belong to another database" not in doctor(settings)
             wait_until(
                 lambda: all(read(first, f"key/{number}", FROM_STORE) == "first" for number in range(20)),
                 timeout_s=30,
@@ -107,6 +114,7 @@ def test_a_new_process_learns_of_a_failover_from_the_cache(
                 assert behind.put("/kv/counter?ack=stored", json=200).status_code == 503
         name = settings["store.postgres.database"]
         pair.execute_on(pair.standby, "UPDATE kvcore_store SET replaced_by = ''", database=name)
+        assert "former primary" in doctor(old)
         with running_node(old) as started_node, make_client(started_node) as started:
             response = started.put("/kv/counter?ack=stored", json=300)
             assert response.status_code == 503, response.text

@@ -30,6 +30,7 @@ def kvcore_caches() -> Iterable[BackendFactory[Cache]]:
             settings=RedisSettings,
             open=LazyImport("kvcore_cache_redis.cache:open_redis", extra="production"),
             diagnose=LazyImport("kvcore_cache_redis.doctor:diagnose"),
+            inspect=LazyImport("kvcore_cache_redis.doctor:inspect"),
             schemes=("redis", "rediss", "valkey", "valkeys", "unix"),
         )
     ]

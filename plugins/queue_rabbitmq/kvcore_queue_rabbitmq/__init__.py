@@ -25,6 +25,7 @@ FACTORY: BackendFactory[Queue] = BackendFactory(
     settings=RabbitSettings,
     open=LazyImport("kvcore_queue_rabbitmq.queue:open_rabbitmq", extra="production"),
     diagnose=LazyImport("kvcore_queue_rabbitmq.doctor:diagnose"),
+    inspect=LazyImport("kvcore_queue_rabbitmq.ownership:inspect", extra="production"),
     accept=LazyImport("kvcore_queue_rabbitmq.ownership:accept", extra="production"),
     schemes=("amqp", "amqps"),
 )

@@ -8,7 +8,8 @@ exchange never gets any messages.
 
 import asyncio
 import logging
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from aio_pika import ExchangeType
@@ -49,6 +50,30 @@ async def claim(channel: AbstractChannel, settings: RabbitSettings, store_id: st
                 f"the queues {settings.prefix}.* belong to another database: give this service its own"
                 " queue.rabbitmq.prefix, or run `kvctl store accept` if this database replaces that one"
             ) from error
+
+
+@asynccontextmanager
+async def inspect(settings: RabbitSettings, tracker: IdentityTracker) -> AsyncIterator[None]:
+    """Object if the queues belong to another store, without claiming free queues: see `BackendFactory.inspect`."""
+    if tracker.newest is None:
+        raise UnavailableError(STORE_UNKNOWN)
+
+    settings = settings.expanded()
+    for host in settings.hosts:
+        try:
+            async with (
+                asyncio.timeout(2 * settings.connect_timeout_s),
+                connect(settings, host, tls_context(settings)) as connection,
+            ):
+                with translate_errors("not-applied"), suppress(ChannelNotFoundEntity):
+                    await connection.control.get_exchange(f"{settings.prefix}.store")
+                    await claim(connection.control, settings, tracker.newest.id)
+        except ForeignQueueError as error:
+            tracker.objection = str(error)
+        except (UnavailableError, TimeoutError):
+            continue  # `diagnose` reports this host
+        break
+    yield
 
 
 async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:

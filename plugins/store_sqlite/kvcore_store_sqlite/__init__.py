@@ -38,6 +38,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             settings=SqliteSettings,
             open=LazyImport("kvcore_store_sqlite.store:open_sqlite", extra="embedded"),
             diagnose=LazyImport("kvcore_store_sqlite.doctor:diagnose"),
+            inspect=LazyImport("kvcore_store_sqlite.doctor:inspect", extra="embedded"),
             migrate=LazyImport("kvcore_store_sqlite.migrate:migrate", extra="embedded"),
             accept=LazyImport("kvcore_store_sqlite.migrate:accept", extra="embedded"),
             describe=LazyImport("kvcore_store_sqlite.migrate:describe", extra="embedded"),

@@ -1,11 +1,37 @@
 """`kvctl doctor` for a database file."""
 
 import os
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import ClassVar
 
-from kvcore.plugin import Diagnosis, DiskFullError, Finding, KvcoreError
+import apsw
+
+from kvcore.plugin import (
+    Capability,
+    Commit,
+    Diagnosis,
+    DiskFullError,
+    Entry,
+    Finding,
+    IdentityTracker,
+    KeyRange,
+    KvcoreError,
+    PurgeResult,
+    ScanPage,
+    Snapshot,
+    Store,
+    Transaction,
+    Version,
+)
+from kvcore_store_sqlite import listing, rows
+from kvcore_store_sqlite.copies import read_database
+from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.locking import InUseError, check_access, path_error
 from kvcore_store_sqlite.migrate import pending_migrations
+from kvcore_store_sqlite.schema import read_identity
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 
@@ -18,7 +44,8 @@ async def diagnose(settings: SqliteSettings) -> Diagnosis:
 async def _check_database(settings: SqliteSettings) -> Finding:
     subject = f"database {Path(settings.path).absolute()}"  # noqa: ASYNC240 - as below
     try:
-        if not os.path.exists(settings.path):  # noqa: ASYNC240, PTH110 - nothing else runs; `Path` may raise
+        # A log without its database stops a node, and `open_sqlite` says so below.
+        if not os.path.exists(settings.path) and not _has_content(f"{os.path.realpath(settings.path)}-wal"):  # noqa: ASYNC240, PTH110 - nothing else runs; `Path` may raise
             _check_folders(Path(settings.path))
             check_access(Path(settings.path), must_write=True)
             return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
@@ -50,3 +77,44 @@ def _check_folders(path: Path) -> None:
     target = Path(os.path.realpath(path))
     if os.path.islink(path) and not os.path.isdir(target.parent):  # noqa: PTH112, PTH114 - as above
         raise path_error(path, f"it is a link into the missing folder {target.parent}. Is its disk mounted?")
+
+
+def _has_content(path: str) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0  # noqa: PTH113, PTH202 - `Path` may raise
+
+
+@asynccontextmanager
+async def inspect(settings: SqliteSettings, tracker: IdentityTracker) -> AsyncIterator[Store | None]:
+    """Read the database without changing a file, even if a node is using it: see `BackendFactory.inspect`."""
+    if not _has_content(settings.path):
+        yield None
+        return
+
+    with read_database(Path(os.path.realpath(settings.path))) as connection:  # noqa: ASYNC240 - nothing else runs
+        tracker.observe(read_identity(connection))
+        yield _ReadOnlyStore(connection)
+
+
+class _ReadOnlyStore(Store):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.LISTING})
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._damage = KnownDamage()
+
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        with self._damage.reading():
+            return rows.read(self._connection, keys)
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        with self._damage.reading():
+            return listing.scan(self._connection, key_range, limit, time.time_ns() // 1_000_000, self._damage)
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        raise NotImplementedError
+
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        raise NotImplementedError
+
+    async def ping(self) -> str:
+        raise NotImplementedError
