@@ -138,7 +138,8 @@ def _read_transaction(source: Source) -> list[Record]:
         if len(records) > _MAX_TRANSACTION_LINES or (chars > _MAX_TRANSACTION_CHARS and source.is_too_long(chars)):
             raise RequestError(
                 f"the first {record.number:,} lines are too much for one transaction (limits.batch_operations,"
-                " limits.batch_bytes). Split the file, or leave out --atomic"
+                " limits.batch_bytes). If you split the file or leave out --atomic, the lines are no longer applied"
+                " all or none"
             )
     return records
 

@@ -297,8 +297,11 @@ def _count_items(body: bytes, name: str) -> int:
 
 def _check_count(count: int, name: str, limits: LimitSettings) -> None:
     if count > limits.batch_operations:
+        # A long list is counted before the body is decoded, so the advice must suit a batch and a transaction.
+        warning = ". A transaction that you split is no longer atomic" if name == "operations" else ""
         raise InvalidRequestError(
-            f"the body has {count} {name}, and at most {limits.batch_operations} are allowed: send several requests",
+            f"the body has {count} {name}, and at most {limits.batch_operations} are allowed:"
+            f" raise limits.batch_operations, or send several requests{warning}",
             problem="too-many-operations",
         )
 

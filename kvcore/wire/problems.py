@@ -223,7 +223,8 @@ _TYPES: Final = (
         "too-many-operations",
         413,
         "Too many operations",
-        "The request has more operations or entries than `limits.batch_operations`. None was done. Send several requests.",
+        "The request has more operations or entries than `limits.batch_operations`. None was done. Send several requests,"
+        " or raise the limit. A transaction that you split is no longer atomic.",
         ValueTooLargeError,
     ),
     ProblemType(
