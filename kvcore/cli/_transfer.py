@@ -18,12 +18,21 @@ from kvcore.cli._input import LARGEST_VALUE_BYTES
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, prefix_flag, refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
-from kvcore.errors import AccessError, ForbiddenError, KvcoreError, RequestError, SettingsError, UnavailableError
+from kvcore.errors import (
+    AccessError,
+    ForbiddenError,
+    KvcoreError,
+    RequestError,
+    SettingsError,
+    UnavailableError,
+    UnreadableValueError,
+    UnsupportedError,
+)
 from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
 
 if TYPE_CHECKING:
-    from kvcore.cli.transfer.exporter import ExportSummary
+    from kvcore.cli.transfer.export_reader import ExportSummary
     from kvcore.cli.transfer.importer import ImportOptions, ImportSummary
     from kvcore.cli.transfer.store_address import StoreAddress
     from kvcore.cli.transfer.writer import BatchWriter
@@ -56,11 +65,11 @@ def export(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Export keys and their values as JSON lines, which `kvctl import` can read.
+    """Export a snapshot of keys and their values as JSON lines, which `kvctl import` can read.
 
     Each line has the members "key", "value" or "value_base64", "media_type", "version" and "expires_at". Lines are in
-    the order of the keys' bytes. An export is not a snapshot: keys that change meanwhile may be exported with their old
-    or new value. A regular FILE is called FILE.part until it is complete.
+    the order of the keys' bytes. They show one moment near the end of the export, so nothing is printed before then. A
+    regular FILE is called FILE.part until it is complete. Other exports keep their temporary files in TMPDIR.
 
     A value that the node cannot read is left out and named. The exit code is then 1, and if FILE exists, the export
     goes to FILE.incomplete instead. An export of no keys does not replace FILE either, and then exits with 1.
@@ -86,6 +95,7 @@ def export(
 
     with connection.open() as client:
         first_page = client.page(prefix, limit=1)  # fails early if the URL is wrong
+        has_feed = _check_feed(client, prefix)
 
     if not first_page.items and first_page.cursor is None:
         if may_mean_file:
@@ -97,13 +107,15 @@ def export(
         connection.open(retries=long_retries()) as client,
         progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
     ):
+
+        def on_progress(current: ExportSummary) -> None:
+            update_progress(current.keys)
+
         if output is None:
-            summary = export_keys(client, prefix, write_json_lines, lambda current: update_progress(current.keys))
+            summary = export_keys(client, prefix, write_json_lines, on_progress, has_feed=has_feed)
         else:
             store = _fetch_store_address(connection)
-            summary = export_file(
-                client, prefix, output, lambda current: update_progress(current.keys), store=store, resume=resume
-            )
+            summary = export_file(client, prefix, output, on_progress, store=store, resume=resume, has_feed=has_feed)
 
     if uses_stdout:
         print_message(_format_export_summary(summary))
@@ -113,6 +125,25 @@ def export(
     if summary.unreadable:
         print_message(f"the export is incomplete. Unreadable values: {summary.unreadable:,}")
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _check_feed(client: Client, prefix: str) -> bool:
+    """Return True unless the change feed is missing for good. In that case, say why the export is not a snapshot."""
+    try:
+        client.changes(prefix)
+    except UnsupportedError:
+        reason = "the store has no change log"
+    except UnreadableValueError as error:  # an export can still save the keys of a damaged store
+        reason = f"the change log cannot be read: {error}"
+    except (RequestError, UnavailableError) as error:
+        if isinstance(error, UnavailableError) and error.status not in _NOT_ROUTED:
+            return True  # the export itself waits longer for a busy node
+        reason = "a proxy does not pass /changes on to the node"
+    else:
+        return True
+
+    print_message(f"warning: this export is not a snapshot, because {reason}")
+    return False
 
 
 def _format_export_summary(summary: ExportSummary) -> str:

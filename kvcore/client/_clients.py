@@ -366,6 +366,8 @@ class Client(_BaseClient[Connections]):
     batch = sync_method(Operations.batch)
     transaction = sync_method(Operations.transaction)
     page = sync_method(Operations.page)
+    snapshot = sync_method(Operations.snapshot)
+    _catch_up = sync_method(Operations._catch_up)  # noqa: SLF001 - only for `kvctl export`
     delete_prefix = sync_method(Operations.delete_prefix)
     changes = sync_method(Operations.changes)
     deletions = sync_method(Operations.deletions)
@@ -510,7 +512,7 @@ class Client(_BaseClient[Connections]):
         """Yield the keys that begin with a prefix, in the order of their bytes.
 
         The client requests a page when it needs it. A key that exists the whole time is yielded exactly once.
-        See `page` for `start`, `end` and `reverse`, and for listing folders.
+        See `page` for `start`, `end` and `reverse`, and for listing folders. To see one moment, use `snapshot`.
         """
         cursor = None
         while True:
@@ -645,6 +647,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     batch = async_method(Operations.batch)
     transaction = async_method(Operations.transaction)
     page = async_method(Operations.page)
+    snapshot = async_method(Operations.snapshot)
     delete_prefix = async_method(Operations.delete_prefix)
     changes = async_method(Operations.changes)
     deletions = async_method(Operations.deletions)

@@ -37,7 +37,7 @@ from kvcore.errors import (
     UnavailableError,
     VersionNotReachedError,
 )
-from kvcore.wire.changes import NOW, ChangePage
+from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import Value
 
@@ -415,8 +415,12 @@ class NearCache:
         got the old value, no further change would tell it to read again.
         """
         page = yield from steps
-        self._memory.get().apply_changes(page.changes if isinstance(page, ChangePage) else page.items)
+        self.record_changes(page.changes if isinstance(page, ChangePage) else page.items)
         return page
+
+    def record_changes(self, changes: Iterable[Change | ListedKey]) -> None:
+        """Let later reads see changes or listed keys that the application has got."""
+        self._memory.get().apply_changes(changes)
 
     def overlaps(self, prefix: str) -> bool:
         """Return True if a key with this prefix can be in the near cache."""

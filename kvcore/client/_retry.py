@@ -212,6 +212,10 @@ class RetryState:
         """Return the time since the start of the first attempt."""
         return self._clock() - self._started_at
 
+    def is_overdue(self) -> bool:
+        """Return True if the deadline has passed."""
+        return self._clock() >= self._deadline_at
+
     def next_attempt(self, call: Call[object]) -> Attempt:
         """Return an attempt of `call`, which may differ from the first call, but counts towards the same limits.
 

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import Result
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.cli.transfer import exporter, importer
+from kvcore.cli.transfer import export_reader, exporter, importer
 from kvcore.client import Client
 from tests.api.calls import Endpoint
 from tests.support.kvctl import kvctl
@@ -152,6 +152,6 @@ def _interrupt_after_first_progress(patch: pytest.MonkeyPatch) -> None:
         path.write_bytes(data)
         raise KeyboardInterrupt
 
-    patch.setattr(exporter, "_PAGE_KEYS", 1)
+    patch.setattr(export_reader, "_PAGE_KEYS", 1)
     for module in (exporter, importer):
         patch.setattr(module, "replace_file", save_and_interrupt)

@@ -1,64 +1,78 @@
-"""Export: all keys with a prefix as JSON lines, in the order of their bytes."""
+"""Export: a snapshot of all keys with a prefix as JSON lines, in the order of their bytes."""
 
 import gzip
+import io
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import Final
+from tempfile import SpooledTemporaryFile
+from typing import IO, Any, Final
 
 import msgspec
 
 from kvcore.cli._output import print_message
 from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
-from kvcore.cli.transfer.entries import encode_line
+from kvcore.cli.transfer.changed_keys import ChangedKeys
+from kvcore.cli.transfer.export_reader import ExportReader, ExportSummary, Progress, ProgressCallback
 from kvcore.cli.transfer.reader import zstd
 from kvcore.cli.transfer.store_address import StoreAddress
-from kvcore.client import Client, ListedKey
-from kvcore.errors import KeyTooLongError, SettingsError, UnreadableValueError
+from kvcore.client import Client
+from kvcore.errors import CursorExpiredError, SettingsError
 from kvcore.wire.decoding import json_decoder
 
-_PAGE_KEYS: Final = 1000
-
-
-class ExportSummary(msgspec.Struct, kw_only=True):
-    """How many keys were exported, the size of their lines, and how many keys were left out as unreadable."""
-
-    keys: int = 0
-    bytes: int = 0
-    seconds: float = 0.0
-    unreadable: int = 0
-
-
-class _Progress(msgspec.Struct, forbid_unknown_fields=True):
-    """How far an export has come: the cursor of the next page, and the size of the file before that page."""
-
-    prefix: str
-    store: StoreAddress = StoreAddress()
-    summary: ExportSummary = msgspec.field(default_factory=ExportSummary)
-    cursor: str | None = None
-    file_bytes: int = 0
-
-
-ProgressCallback = Callable[[ExportSummary], object]
+_MEMORY_BYTES: Final = 4 << 20
+"""An export to a stream keeps a compressed listing of up to this size in memory, so it needs no writable folder."""
 
 
 def export(
-    client: Client, prefix: str, write: Callable[[bytes], object], on_progress: ProgressCallback
+    client: Client,
+    prefix: str,
+    write: Callable[[bytes], object],
+    on_progress: ProgressCallback,
+    *,
+    has_feed: bool = True,
 ) -> ExportSummary:
-    """Export the keys that begin with a prefix. `write` is called with the lines of each page.
+    """Export the keys that begin with a prefix. `write` is called with whole lines, once the snapshot is complete.
 
-    A key whose value the node cannot read is left out, named on stderr, and counted in the summary.
+    A key whose value the node cannot read is left out, named on stderr, and counted in the summary. Without `has_feed`,
+    the export is a plain listing.
 
     Raises:
-        KvcoreError: the node is unavailable, or refuses the request.
+        KvcoreError: the node is unavailable or refuses the request, or the export cannot be a snapshot.
+        SettingsError: the temporary files cannot be written.
     """
-    return _export(client, _Progress(prefix), write, on_progress)
+    started_at = time.monotonic()
+    progress = Progress(prefix)
+
+    def read_chunks() -> Iterator[bytes]:  # an error of `write` does not reach the handlers in here
+        with _translate_temporary_errors(), SpooledTemporaryFile(_MEMORY_BYTES) as listing:
+            reader = ExportReader(client, progress, changed_keys)
+            if has_feed:
+                reader.begin_snapshot()
+            reader.read(lambda data: listing.write(_compress(data, ".zst")), on_progress)
+
+            listing.seek(0)
+            yield from reader.finish(_decompress(listing, ".zst"))
+
+    with closing(ChangedKeys(None)) as changed_keys:
+        for chunk in read_chunks():
+            write(chunk)
+
+    progress.summary.seconds = time.monotonic() - started_at
+    return progress.summary
 
 
 def export_file(
-    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, store: StoreAddress, resume: bool = False
+    client: Client,
+    prefix: str,
+    path: Path,
+    on_progress: ProgressCallback,
+    *,
+    store: StoreAddress,
+    resume: bool = False,
+    has_feed: bool = True,
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
@@ -69,53 +83,154 @@ def export_file(
     An export that lacks unreadable values does not replace an existing file either, and becomes `FILE.incomplete`.
 
     Raises:
-        KvcoreError: the node is unavailable, or refuses the request.
+        KvcoreError: the node is unavailable or refuses the request, or the export cannot be a snapshot.
         SettingsError: the file cannot be written, another export is writing it, the saved progress does not match it,
             or an export of no keys would replace it.
     """
     if not can_replace(path):
         if resume:
             raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
-        if _has_content(path) and next(client.keys(prefix), None) is None:
-            raise _no_keys_error(path)
-        lock = _lock(path, path) if path.is_file() else nullcontext()
-        with translate_write_errors(path), lock, open_output(path) as output:
-            return export(client, prefix, lambda data: output.write(_compress(data, path.suffix)), on_progress)
+        return _export_in_place(client, prefix, path, on_progress, has_feed=has_feed)
 
+    started_at = time.monotonic()
     target = path.resolve()
-    part_path = Path(f"{target}.part")
-    progress_path = Path(f"{target}.part.progress")
+    part = _PartialExport(target, path.suffix)
 
-    def write(data: bytes) -> None:
-        with part_path.open("ab") as file:
-            progress.file_bytes += file.write(_compress(data, path.suffix))
-        fsync_path(part_path)  # before the progress says that this page is done
-        if progress.cursor is not None:
-            replace_file(progress_path, msgspec.json.encode(progress))
+    with translate_write_errors(part.listing_path), _lock(path, Path(f"{target}.part.lock")), closing(part):
+        progress = part.resume(client, prefix, store, has_feed=has_feed) if resume else None
+        if progress is None:
+            progress = part.begin(client, prefix, store, has_feed=has_feed)
+        finished_path = part.complete(client, progress, on_progress)
 
-    with translate_write_errors(part_path), _lock(path, Path(f"{target}.part.lock")):
-        if not resume:
-            progress_path.unlink(missing_ok=True)
-            part_path.unlink(missing_ok=True)
-        part_path.touch(mode=0o600)
-        progress = _Progress(prefix, store)
-        if progress_path.exists():
-            progress = _load_progress(progress_path, part_path, prefix)
-            store.check_same(progress.store, progress_path)
-        # Drop what was written after the last saved progress, because that page is exported again.
-        os.truncate(part_path, progress.file_bytes)
-
-        summary = _export(client, progress, write, on_progress)
-        progress_path.unlink(missing_ok=True)
-
+        summary = progress.summary
         if summary.unreadable and _has_content(target):
             target = Path(f"{target}.incomplete")
             print_message(f"{path} was not replaced, because it may have the missing values. The export is in {target}")
         elif not summary.keys and _has_content(target):
-            part_path.unlink()
+            part.remove()
             raise _no_keys_error(path)
-        move_into_place(part_path, target)
+        move_into_place(finished_path, target)
+        part.remove()
+
+    summary.seconds = time.monotonic() - started_at
     return summary
+
+
+def _export_in_place(
+    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, has_feed: bool
+) -> ExportSummary:
+    """Export into a pipe, a device, or a file in a read-only folder. A file keeps its content until the end."""
+    if _has_content(path) and next(client.keys(prefix), None) is None:
+        raise _no_keys_error(path)
+
+    def write(data: bytes) -> None:
+        output.write(_compress(data, path.suffix))
+        if is_file:
+            output.truncate()
+
+    is_file = path.is_file()
+    lock = _lock(path, path) if is_file else nullcontext()
+    with translate_write_errors(path), lock, open_output(path, "r+b" if is_file else "wb") as output:
+        return export(client, prefix, write, on_progress, has_feed=has_feed)
+
+
+class _PartialExport:
+    """The files of an export that is not finished, beside its target. They outlast an interruption, for `--resume`."""
+
+    def __init__(self, target: Path, suffix: str) -> None:
+        self.listing_path = Path(f"{target}.part")
+        self._progress_path = Path(f"{target}.part.progress")
+        self._changes_path = Path(f"{target}.part.changes")
+        self._merged_path = Path(f"{target}.merged.part")
+        self._suffix = suffix
+        self._changed_keys = ChangedKeys(self._changes_path)
+
+    def begin(self, client: Client, prefix: str, store: StoreAddress, *, has_feed: bool) -> Progress:
+        """Remove the files of an earlier export, and return the progress of a new export."""
+        self.remove()
+        progress = Progress(prefix, store)
+        if has_feed:
+            ExportReader(client, progress, self._changed_keys).begin_snapshot()
+        self.listing_path.touch(mode=0o600)
+        return progress
+
+    def resume(self, client: Client, prefix: str, store: StoreAddress, *, has_feed: bool) -> Progress | None:
+        """Return the progress of an interrupted export, or None if there is none that can still become a snapshot."""
+        if not self._progress_path.exists():
+            return None
+
+        progress = self._load_progress(prefix)
+        store.check_same(progress.store, self._progress_path)
+        if has_feed and progress.feed_cursor is None:
+            print_message("starting again, because the interrupted export is not a snapshot")
+            return None
+
+        try:
+            ExportReader(client, progress, self._changed_keys).catch_up()
+        except CursorExpiredError:
+            print_message("starting again, because the change log no longer has all changes since the interruption")
+            return None
+
+        # Drop what was written after the last saved progress, because that page is exported again.
+        os.truncate(self.listing_path, progress.file_bytes)
+        return progress
+
+    def complete(self, client: Client, progress: Progress, on_progress: ProgressCallback) -> Path:
+        """Read the remaining keys, and return the file that has the whole export."""
+        reader = ExportReader(client, progress, self._changed_keys)
+        try:
+            reader.read(lambda data: self._save_page(data, progress), on_progress)
+        except CursorExpiredError:
+            self.remove()  # no resume can close the gap
+            raise
+
+        if not reader.needs_merge:
+            self._progress_path.unlink(missing_ok=True)  # before the listing is renamed
+            return self.listing_path
+
+        self._merged_path.unlink(missing_ok=True)
+        with self.listing_path.open("rb") as listing, open_output(self._merged_path, "xb") as merged:
+            for chunk in reader.finish(_decompress(listing, self._suffix)):
+                merged.write(_compress(chunk, self._suffix))
+        return self._merged_path
+
+    def close(self) -> None:
+        """Keep only the files that a resume needs."""
+        self._changed_keys.close()
+        self._merged_path.unlink(missing_ok=True)
+
+    def remove(self) -> None:
+        """Remove all files. The progress goes first, because it refers to the others."""
+        self.close()
+        for path in (self._progress_path, self.listing_path, Path(f"{self._changes_path}-journal"), self._changes_path):
+            path.unlink(missing_ok=True)
+
+    def _save_page(self, data: bytes, progress: Progress) -> None:
+        with self.listing_path.open("ab") as file:
+            progress.file_bytes += file.write(_compress(data, self._suffix))
+        if progress.cursor is None:  # a resume lists the last page again
+            return
+
+        # The page and the changes must be on the disk before the progress says that they are done.
+        fsync_path(self.listing_path)
+        self._changed_keys.commit()
+        progress.has_changed_keys = self._changed_keys.has_keys
+        replace_file(self._progress_path, msgspec.json.encode(progress))
+
+    def _load_progress(self, prefix: str) -> Progress:
+        try:
+            progress = json_decoder(Progress).decode(self._progress_path.read_bytes())
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise SettingsError(
+                f"cannot read the progress in {self._progress_path}: {error}. Start again without --resume"
+            ) from None
+
+        listing_bytes = self.listing_path.stat().st_size if self.listing_path.exists() else -1
+        if progress.prefix != prefix or listing_bytes < progress.file_bytes:
+            raise SettingsError(f"{self.listing_path} has another prefix, or was changed. Start again without --resume")
+        if progress.has_changed_keys and not _has_content(self._changes_path):
+            raise SettingsError(f"{self._changes_path} is missing. Start again without --resume")
+        return progress
 
 
 @contextmanager
@@ -154,74 +269,15 @@ def _no_keys_error(path: Path) -> SettingsError:
     )
 
 
-def _export(
-    client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
-) -> ExportSummary:
-    """Pass each page after `progress.cursor` to `write`.
-
-    `progress` is updated before each call, so that `write` can save the page and the progress together.
-    """
-    started_at = time.monotonic()
-    summary = progress.summary
-    limit = _PAGE_KEYS
-
-    while True:
-        # One unreadable value fails its whole page, so halve the page until only that key is left. A single key is
-        # listed without its value. If even that fails, the listing itself is damaged, and the export cannot go on.
-        try:
-            page = client.page(progress.prefix, values=limit > 1, limit=limit, cursor=progress.cursor)
-        except (UnreadableValueError, KeyTooLongError):  # a key can be older than a lowered limit
-            if limit == 1:
-                raise
-            limit //= 2
-            continue
-        # After an unreadable value, let the pages grow back to their full size.
-        limit = min(2 * limit, _PAGE_KEYS)
-
-        lines = []
-        for entry in page.items:
-            line = _export_line(client, entry, summary)
-            if line:
-                lines.append(line)
-
-        progress.cursor = page.cursor
-        summary.keys += len(lines)
-        summary.bytes += sum(map(len, lines))
-        write(b"".join(lines))
-
-        summary.seconds = time.monotonic() - started_at
-        on_progress(summary)
-        if page.cursor is None:
-            return summary
-
-
-def _export_line(client: Client, entry: ListedKey, summary: ExportSummary) -> bytes | None:
-    """Return a key as a line, or None if it is unreadable or was deleted since it was listed."""
-    value = entry.value
-    if value is None or len(value.data) != entry.size_bytes:  # a proxy may have formatted the JSON
-        try:
-            value = client.get(entry.key, from_store=True)
-        except (UnreadableValueError, KeyTooLongError) as error:
-            reason = str(error)
-            if isinstance(error, KeyTooLongError):
-                reason = f"{entry.key[:200]!r}: {error}. To export it, raise limits.max_key_bytes"
-            print_message(f"not exported: {reason}")
-            summary.unreadable += 1
-            return None
-    return encode_line(entry.key, value) if value else None
-
-
-def _load_progress(progress_path: Path, part_path: Path, prefix: str) -> _Progress:
+@contextmanager
+def _translate_temporary_errors() -> Iterator[None]:
     try:
-        progress = json_decoder(_Progress).decode(progress_path.read_bytes())
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        yield
+    except OSError as error:
         raise SettingsError(
-            f"cannot read the progress in {progress_path}: {error}. Start again without --resume"
+            f"cannot write the temporary files of the export: {error.strerror}. Set TMPDIR to a folder with room for"
+            " them, or use --output"
         ) from None
-
-    if progress.prefix != prefix or part_path.stat().st_size < progress.file_bytes:
-        raise SettingsError(f"{part_path} has another prefix, or was changed. Start again without --resume")
-    return progress
 
 
 def _compress(data: bytes, suffix: str) -> bytes:
@@ -231,3 +287,11 @@ def _compress(data: bytes, suffix: str) -> bytes:
     if suffix == ".zst":
         return zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: True})
     return data
+
+
+def _decompress(file: IO[bytes], suffix: str) -> IO[bytes]:
+    """Return a reader of what `_compress` has written."""
+    if suffix not in (".gz", ".zst"):
+        return file
+    decompressed: Any = gzip.GzipFile(fileobj=file, mode="rb") if suffix == ".gz" else zstd.ZstdFile(file)
+    return io.BufferedReader(decompressed, 1 << 20)  # this reads lines much faster

@@ -1,9 +1,10 @@
-"""Batches, transactions, listings, deletions by prefix and changes."""
+"""Batches, transactions, listings, snapshots, deletions by prefix and changes."""
 
 from __future__ import annotations
 
+import time
 from collections import UserString
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final
 
@@ -28,10 +29,11 @@ from kvcore.client._operations.writes import build_write, resolve_idempotency_ke
 from kvcore.client._pages import parse_key_page
 from kvcore.client._responses import ReceivedResponse, json_parser
 from kvcore.client._retry import Call, Steps
+from kvcore.client._snapshot import ApplyChanges, Moment, catch_up
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import HistoryFullError, KvcoreError, ValueGoneError, copy_error, unwrap
 from kvcore.model import Ack
-from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
+from kvcore.wire.changes import MAX_CHANGES, NOW, Change, ChangePage
 from kvcore.wire.idempotency import generate_idempotency_key
 from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage
 from kvcore.wire.kv import Value
@@ -46,7 +48,8 @@ class ManyKeysOperations(OneKeyOperations):
     def get_many(self, keys: Iterable[str], *, from_store: bool = False) -> Steps[dict[str, Value]]:
         """Return the values of any number of keys, in a few requests. A key that does not exist is left out.
 
-        This is not a snapshot. If a read fails, its error is raised. `batch` returns the result of each read instead.
+        The values can be from different moments, unlike those of `snapshot` or `transaction`. If a read fails, its
+        error is raised. `batch` returns the result of each read instead.
         """
         names = dict.fromkeys(_to_keys(keys))
         results: dict[str, Value | None] = {}
@@ -176,6 +179,45 @@ class ManyKeysOperations(OneKeyOperations):
 
         steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=parse_key_page))
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
+
+    def snapshot(self, prefix: str = "") -> Steps[dict[str, Value]]:
+        """Return the keys that begin with a prefix and their values, as they were at one moment during this call.
+
+        The result has all writes of a transaction or none, and is in the order of the keys' bytes. Writers do not wait.
+
+        Raises:
+            CursorExpiredError: the store has failed over or was restored meanwhile. Call this again.
+            UnavailableError: also if the store changes faster than this client can follow.
+            UnsupportedError: the store has no change feed.
+        """
+        started_at = time.monotonic()
+        start = yield from self.changes(prefix)
+
+        values: dict[str, Value | None] = {}
+        cursor = None
+        while True:
+            page = yield from self.page(prefix, values=True, cursor=cursor)
+            values |= {item.key: item.value for item in page.items}
+            cursor = page.cursor
+            if cursor is None:
+                break
+
+        def apply(changes: Sequence[Change]) -> bool:
+            values.update((change.key, change.value) for change in changes)
+            if self._near_cache is not None:
+                self._near_cache.record_changes(changes)
+            return True
+
+        moment = yield from self._catch_up(prefix, start.cursor, apply, time.monotonic() - started_at)
+        return {
+            key: value
+            for key in sorted(values)
+            if (value := values[key]) is not None and not moment.has_expired(value.expires_at)
+        }
+
+    def _catch_up(self, prefix: str, cursor: str, apply: ApplyChanges, behind_s: float) -> Steps[Moment]:
+        """See `catch_up`. `kvctl export` calls this too, because it keeps its copy in files."""
+        return catch_up(self._retrier, prefix, cursor, apply, behind_s)
 
     def delete_prefix(
         self,

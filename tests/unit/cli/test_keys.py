@@ -16,6 +16,7 @@ from kvcore.cli import _options
 from tests.support.fake_node import (
     VERSION,
     FakeNode,
+    changes_response,
     data_response,
     describe_request,
     failed_result,
@@ -70,7 +71,8 @@ def test_control_characters_reach_a_pipe_but_not_a_terminal(node: FakeNode, monk
         (data_response([entry], cursor=None), "get --prefix"),
         (data_response([entry], cursor=None), "export --prefix"),
     ):
-        node.respond_with(response)
+        feed = changes_response("1")
+        node.respond_with(*([response, feed, feed, response, feed] if command.startswith("export") else [response]))
         output = kvctl(*command.split(), "k").stdout
         assert output[-1] == "\n", command
         assert output[:-1].replace("\t", "").isprintable(), command

@@ -65,6 +65,7 @@ class MemoryNode:
         self.requests: list[str] = []
         self._lock = threading.Lock()
         self.writable = True
+        self._states: list[dict[str, Value]] = []  # a cursor of the feed is an index into this list
 
     def put(self, key: str, data: bytes, media_type: str = JSON, **members: Any) -> None:
         """Store a value, under a new version unless one is given."""
@@ -87,6 +88,8 @@ class MemoryNode:
                 return httpx.Response(200, json={"data": {"name": "ada", "scopes": ["write"], "prefixes": [""]}})
             if path == "/keys":
                 return self._page(**request.url.params)
+            if path == "/changes":
+                return self._changes(request.url.params["prefix"], request.url.params["after"])
             if path in ("/batch", "/admin/restore"):
                 return self._write(msgspec.json.decode(request.content, type=Batch))
             entry = self.entries.get(request.url.params["key"])
@@ -113,6 +116,19 @@ class MemoryNode:
         page = keys[: int(limit)]
         body = {"data": [self._line(key) for key in page], "cursor": page[-1] if len(keys) > len(page) else None}
         return httpx.Response(200, content=msgspec.json.encode(body))
+
+    def _changes(self, prefix: str, after: str) -> httpx.Response:
+        self._states.append(dict(self.entries))
+        cursor = str(len(self._states) - 1)
+        old = self._states[-1 if after == "now" else int(after)]
+        deleted = {"deleted": True, "size": None, "media_type": None, "expires_at": None}
+        changes = [
+            {"cursor": cursor, "deleted": False}
+            | (self._line(key) if key in self.entries else {"key": key, "version": old[key].version, **deleted})
+            for key in old | self.entries
+            if key.startswith(prefix) and old.get(key) is not self.entries.get(key)
+        ]
+        return httpx.Response(200, content=msgspec.json.encode({"data": changes, "cursor": cursor, "more": False}))
 
     def _line(self, key: str) -> dict[str, object]:
         entry = self.entries[key]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import os
 import subprocess
 import sys
@@ -13,12 +14,13 @@ import httpx
 import pytest
 
 from kvcore.cli.transfer.entries import parse_item
+from kvcore.cli.transfer.export_reader import ExportSummary
 from kvcore.cli.transfer.exporter import export, export_file
 from kvcore.cli.transfer.reader import Source
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.errors import SettingsError
 from kvcore.system.environment import LOCAL_URL
-from tests.support.fake_node import VERSION, FakeNode, connect_kvctl, data_response
+from tests.support.fake_node import VERSION, FakeNode, changes_response, connect_kvctl, data_response, problem
 from tests.support.fixtures import require_tool
 from tests.support.kvctl import kvctl
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
@@ -179,7 +181,7 @@ def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -
     """A backup is replaced only by a complete one, and the keys that were exported are kept beside it."""
     path = tmp_path / "out.jsonl"
     path.write_bytes(b"old")
-    with node.expect_failure(httpx.ConnectError("gone"), after=2):
+    with node.expect_failure(httpx.ConnectError("gone"), after=3):
         export_to(path, node)
     assert path.read_bytes() == b"old"
     assert (tmp_path / "out.jsonl.part").read_bytes().startswith(b'{"key":"k/00000"')
@@ -189,18 +191,19 @@ def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -
 
 @pytest.mark.parametrize("name", ["out.jsonl", "out.gz", "out.zst"])
 def test_an_interrupted_export_continues(node: MemoryNode, tmp_path: Path, name: str) -> None:
-    """It keeps the complete pages, drops half a page, and refuses another prefix."""
-    path, expected = tmp_path / name, export_bytes(node, "k/")
+    """It drops half a page, refuses another prefix, and has the changes since the interruption."""
+    path = tmp_path / name
     with node.expect_failure(httpx.ConnectError("gone"), after=2):
         export_to(path, node)
     with (tmp_path / f"{name}.part").open("ab") as part:
         part.write(b"half a page")
-    node.put(KEYS[0], b'"not read again"')
+    node.put(KEYS[0], b'"changed"')
+    del node.entries[KEYS[1]]
     with pytest.raises(SettingsError, match="another prefix"):
         export_to(path, node, "other", resume=True)
     export_to(path, node, resume=True)
     with Source(str(path)) as source:
-        assert source.text.read().encode() == expected
+        assert source.text.read().encode() == export_bytes(node, "k/")
     assert list(tmp_path.iterdir()) == [path]
 
 
@@ -208,17 +211,99 @@ def test_an_interrupted_export_continues(node: MemoryNode, tmp_path: Path, name:
 def test_kvctl_continues_an_export_only_on_request(
     node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
 ) -> None:
-    """A new export must not have the old values of an interrupted one."""
+    """A resume does not list the first page again."""
     path = tmp_path / "out.jsonl"
-    with node.expect_failure(httpx.ConnectError("gone"), after=1):
+    with node.expect_failure(httpx.ConnectError("gone"), after=2):
         export_to(path, node)
-    node.put(KEYS[0], b'"changed"')
+    node.requests.clear()
 
     connect_kvctl(monkeypatch, node)
     kvctl("export", "--prefix", "k/", "--output", path, *options)
-    lines = path.read_text().splitlines()
-    assert len(lines) == len(KEYS)
-    assert ("changed" in lines[0]) == (not options)
+    assert len(path.read_text().splitlines()) == len(KEYS)
+    assert node.requests.count("/keys") == (3 if options else 4)  # one request checks the URL
+
+
+@pytest.fixture
+def interrupted(node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Provide the path of an export that has saved two pages, and a change of its first key."""
+    monkeypatch.setattr("kvcore.cli.transfer.export_reader._FOLLOW_INTERVAL_S", 0)
+
+    def change_and_stop(summary: ExportSummary) -> None:
+        if summary.keys > 1000:
+            raise KeyboardInterrupt
+        node.put(KEYS[0], b'"changed"')
+
+    path = tmp_path / "out #1?.jsonl"
+    with make_client(node) as client, pytest.raises(KeyboardInterrupt):
+        export_file(client, "k/", path, change_and_stop, store=StoreAddress(LOCAL_URL))
+    return path
+
+
+def test_a_resume_keeps_the_changes_before_the_interruption(node: MemoryNode, interrupted: Path) -> None:
+    """The export has followed the feed while it listed. Its files are private, and are removed at the end."""
+    modes = {path.suffix: path.stat().st_mode & 0o777 for path in interrupted.parent.iterdir()}
+    assert modes == {".part": 0o600, ".progress": 0o600, ".changes": 0o600}
+
+    export_to(interrupted, node, resume=True)
+
+    assert interrupted.read_bytes() == export_bytes(node, "k/")
+    assert {path: path.stat().st_mode & 0o777 for path in interrupted.parent.iterdir()} == {interrupted: 0o600}
+
+
+def test_a_resume_without_its_changes_is_refused(node: MemoryNode, interrupted: Path) -> None:
+    """The result would not be a snapshot."""
+    Path(f"{interrupted}.part.changes").unlink()
+    with pytest.raises(SettingsError, match="changes is missing"):
+        export_to(interrupted, node, resume=True)
+
+
+@pytest.mark.parametrize("feed_cursor", [None, "expired"], ids=["progress of 0.6", "expired cursor"])
+def test_a_resume_that_cannot_be_a_snapshot_starts_again(
+    node: MemoryNode, interrupted: Path, capsys: pytest.CaptureFixture[str], feed_cursor: str | None
+) -> None:
+    """A job that always passes --resume does not fail for good."""
+    progress = Path(f"{interrupted}.part.progress")
+    progress.write_text(json.dumps(json.loads(progress.read_text()) | {"feed_cursor": feed_cursor}))
+    node.put(KEYS[0], b'"changed again"')
+
+    def expire(request: httpx.Request) -> httpx.Response:
+        return problem(410, "cursor-expired") if request.url.params.get("after") == "expired" else node(request)
+
+    export_to(interrupted, expire, resume=True)
+
+    assert "starting again" in capsys.readouterr().err
+    assert interrupted.read_bytes() == export_bytes(node, "k/")
+
+
+def test_a_file_in_a_read_only_folder_outlasts_a_failed_export(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is written in place, but only once the snapshot is complete."""
+    monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: False)
+    path = tmp_path / "out.jsonl"
+    path.write_bytes(b"old" * 1000)
+    with node.expect_failure(httpx.ConnectError("gone"), after=3):
+        export_to(path, node)
+    assert path.read_bytes() == b"old" * 1000
+
+    export_to(path, node, "other")
+    assert path.read_bytes() == export_bytes(node, "other")
+
+
+def test_the_last_state_of_a_key_decides_whether_it_is_unreadable() -> None:
+    """`a` is unreadable in the listing and then deleted. `b` is listed, and then gets a value that is unreadable."""
+    listed = {"key": "a", "version": VERSION, "size": 1, "media_type": "application/json", "expires_at": None}
+    change = listed | {"cursor": "2", "deleted": False}
+    node = FakeNode()
+    node.respond_with(
+        changes_response("1"),
+        data_response([listed, listed | {"key": "b", "value": 1}], cursor=None),
+        problem(500, "unreadable-value"),
+        data_response([change | {"deleted": True}, change | {"key": "b", "unreadable": "?"}], cursor="2", more=False),
+    )
+    with make_client(node) as client:
+        summary = export(client, "", lambda data: None, lambda summary: None)
+    assert (summary.keys, summary.unreadable) == (0, 1)
 
 
 def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> None:
@@ -248,5 +333,6 @@ def test_an_empty_page_does_not_end_an_export() -> None:
     """A node may send one if many keys were deleted."""
     node = FakeNode()
     line = {"key": "a", "version": VERSION, "size": 1, "media_type": "application/json", "value": 1}
-    node.respond_with(data_response([], cursor="c"), data_response([line], cursor=None))
+    no_changes = changes_response("1")
+    node.respond_with(no_changes, data_response([], cursor="c"), data_response([line], cursor=None), no_changes)
     assert export_bytes(node).count(b"\n") == 1
