@@ -81,9 +81,13 @@ async def test_each_step_of_the_scrub_checks_the_layout(path: Path, layout: Layo
 
 
 async def test_a_repair_saves_all_keys_of_a_file_whose_pointer_maps_are_damaged(path: Path) -> None:
-    """An erasure of 0.6.0 has left such files."""
+    """An erasure of 0.6.0 has left such files. With one more lost page, the repair still knows that no key is lost."""
     await create(path, Layout(has_pointer_maps=True))
+    with closing(apsw.Connection(str(path))) as connection:
+        empty_root = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'kvcore_results'").get
     with path.open("r+b") as file:
+        file.seek((empty_root - 1) * PAGE_BYTES)
+        file.write(bytes(PAGE_BYTES))
         for number in (2, 822):
             file.seek((number - 1) * PAGE_BYTES + 12)
             file.write(bytes(500))
