@@ -257,6 +257,18 @@ async def test_a_deletion_for_good_whose_fence_fails_does_not_affect_an_undo(api
     assert await api.undo(first) == (1, 0, {})
 
 
+async def test_a_deletion_whose_fence_fails_can_be_undone_to_free_an_earlier_undo(api: Api) -> None:
+    """Its record comes before the fence, so the earlier undo names it."""
+    await api.put("u/1/a")
+    first = await api.delete("u/")
+    with patch.object(api.store, "add_prefix_fence", side_effect=UnavailableError("down", outcome="not-applied")):
+        await api.send("DELETE", "/keys", prefix="u/1/")
+
+    (page,) = await api.pages("POST", "/undo", id=first)
+    await api.undo(page["skipped_keys"][0]["covered_by"])
+    assert await api.undo(first) == (1, 0, {})
+
+
 async def test_a_recorded_deletion_for_good_never_says_that_it_was_not_applied() -> None:
     """A node without a queue needs no fence, so the record is the first change."""
     async with open_api(queue__backend="none", worker__in_node="false") as api:
