@@ -11,18 +11,22 @@ import msgspec
 import pytest
 
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.changelog import RecordId
+from kvcore.backends.changelog import RecordId, StoreView, read_in_snapshot
 from kvcore.backends.factory import require
 from kvcore.backends.store import MAX_KEY_BYTES, Store
-from kvcore.model import ZERO, Entry, Mutation, successor, version_at
+from kvcore.model import ZERO, Entry, Mutation, Version, successor, version_at
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, Write, follow_log, purge_all
+from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, follow_log, purge_all
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import cancel_midway, now_ms
 
 _BYTES_PER_WRITER: Final = 20 << 20
 _LARGE_RECORD_BYTES: Final = 512 << 10
+_SNAPSHOT_COMMITS: Final = 60
+_NO_SNAPSHOT: Final = (
+    "the reads of a snapshot are from different moments: implement `log_snapshot` with one transaction"
+)
 
 
 @needs(Capability.CHANGES)
@@ -167,6 +171,62 @@ class ChangeLogTests(StoreFixtures):
             for node, reader in zip(nodes, readers, strict=True):
                 tasks.create_task(repeat(partial(write_keys, node, 1)))
                 tasks.create_task(repeat(reader.advance))
+
+    async def test_a_snapshot_has_the_log_and_the_entries_of_one_moment(
+        self, nodes: tuple[Store, Store], prefix: str
+    ) -> None:
+        """Transactions commit during each snapshot. None of them shows in only a part of its reads."""
+        reading, writing = nodes
+        log = require(reading, Capability.CHANGES)
+        keys = [f"{prefix}first", f"{prefix}second"]
+        returned_version = ZERO
+
+        async def rewrite_keys() -> None:
+            nonlocal returned_version
+            for number in range(1, _SNAPSHOT_COMMITS + 1):
+                await commit_entries(writing, dict.fromkeys(keys, Entry(version(number), b"%d" % number)))
+                returned_version = version(number)
+                await asyncio.sleep(0)  # let the reader run
+
+        async def read_versions(view: StoreView) -> list[Version]:
+            """Return the version of the first key, the newest in the log, and the version of the second key."""
+            (first,) = await view.get(keys[:1])
+            watermarks = await view.log_watermarks()
+            last_ids = [RecordId(*end) for end in enumerate(watermarks.numbers) if end[1]]
+            next_ids = [RecordId(partition, number + 1) for partition, number in enumerate(watermarks.numbers)]
+            assert all(await view.log_headers(last_ids))
+            assert not any(await view.log_headers(next_ids)), _NO_SNAPSHOT
+
+            records = [record or {} for record in await view.log_records(last_ids)]
+            logged = max((record.get(key, ZERO) for record in records for key in keys), default=ZERO)
+            (second,) = await view.get(keys[1:])
+            assert second is None or second == Entry(second.version, b"%d" % int(second.version, 16))
+            return [first.version if first else ZERO, logged, second.version if second else ZERO]
+
+        async with asyncio.TaskGroup() as tasks:
+            writer = tasks.create_task(rewrite_keys())
+            while not writer.done():
+                lowest_version = returned_version
+                versions = await read_in_snapshot(log, read_versions)
+                assert len(set(versions)) == 1, _NO_SNAPSHOT
+                assert versions[0] >= lowest_version, "a snapshot lacks a write that had returned"
+                await asyncio.sleep(0)  # let the writer run
+
+    async def test_a_snapshot_ends_if_its_reader_raises(self, store: Store, prefix: str, write: Write) -> None:
+        """The exception is passed on, and later reads see later writes."""
+        log = require(store, Capability.CHANGES)
+
+        async def fail(view: StoreView) -> None:
+            await view.get([prefix])
+            raise ZeroDivisionError
+
+        with pytest.raises(ZeroDivisionError):
+            await read_in_snapshot(log, fail)
+
+        entry = Entry(version(1), b"x")
+        await write(store, {prefix: entry})
+        assert list(await store.get([prefix])) == [entry]
+        assert list(await read_in_snapshot(log, lambda view: view.get([prefix, f"{prefix}missing"]))) == [entry, None]
 
     async def test_logs_a_cancelled_write_that_was_applied(self, store: Store, prefix: str) -> None:
         """The entry and its record are written in one transaction."""

@@ -181,29 +181,42 @@ class Connection(AsyncConnection[TupleRow]):
         await self.release_locks()
 
     async def run(
-        self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True
+        self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True, is_configured: bool = False
     ) -> Sequence[TupleRow]:
         """Run the statement `<name>.sql` and return its rows.
 
         With `prepare`, the first use on a connection takes one more round trip, and later uses are faster.
+        `is_configured` says that a transaction is open, and has the session variables.
         """
-        # A PostgreSQL server whose timeline is unknown forbids the WAL functions.
-        if name == "log_watermarks" and self.server.kind == "PostgreSQL" and not self.timeline:
-            name = "log_watermarks_without_wal"
-
+        name = self._choose_variant(name)
         text = statement(name, self.server.kind)
         if parameters and self.server.kind == "PostgreSQL":
             parameters = with_index_keys(parameters)
 
         try:
             # A pooler may give each transaction another session, so send the session variables with the statement.
-            if self.is_behind_pooler:
+            if self.is_behind_pooler and not is_configured:
                 return await self.configure(text, parameters)
             cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
             return await cursor.fetchall()
         except psycopg.Error as error:
             note_statement(error, name)
             raise
+
+    async def run_after(self, script: bytes, name: str) -> Sequence[TupleRow]:
+        """Run a script and then the statement `<name>.sql`, in one round trip. The statement has no parameters."""
+        name = self._choose_variant(name)
+        try:
+            return await self.send(script + statement(name, self.server.kind).encode())
+        except psycopg.Error as error:
+            note_statement(error, name)
+            raise
+
+    def _choose_variant(self, name: str) -> str:
+        # A PostgreSQL server whose timeline is unknown forbids the WAL functions.
+        if name == "log_watermarks" and self.server.kind == "PostgreSQL" and not self.timeline:
+            return "log_watermarks_without_wal"
+        return name
 
     async def configure(
         self, query: LiteralString = "", parameters: dict[str, Any] | None = None
@@ -313,6 +326,13 @@ class Connection(AsyncConnection[TupleRow]):
         if self.is_behind_pooler:
             script += _BEGIN.encode() + await self.render("session", self._session)
         return script + await self.render("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})
+
+    async def render_begin_snapshot(self) -> bytes:
+        """Return a script that begins a transaction on PostgreSQL in which all statements read the same snapshot."""
+        script = b"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;"
+        if self.is_behind_pooler:
+            script += b"SET LOCAL statement_timeout = '30s';" + await self.render("session", self._session)
+        return script
 
     async def release_locks(self) -> None:
         """Roll back the open transaction, if there is any. If that fails, close the connection."""

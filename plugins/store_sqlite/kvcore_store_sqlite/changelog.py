@@ -1,7 +1,8 @@
 """The rows of the change log. SQLite allows one writer at a time, so the log needs only one partition."""
 
 import time
-from typing import Final
+from collections.abc import Awaitable
+from typing import Final, TypeVar
 from zlib import crc32
 
 import apsw
@@ -15,6 +16,8 @@ from kvcore_store_sqlite.sql import statement
 _RECORD_DECODER: Final = json_decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
 _KEPT_BYTES: Final = 256 << 10
+
+T = TypeVar("T")
 
 
 def append(connection: apsw.Connection, record: ChangeRecord) -> None:
@@ -46,6 +49,25 @@ def read_record(connection: apsw.Connection, number: int, damage: KnownDamage) -
     if checksum is not None:
         damage.add(f"a record of the change log is damaged: {REPAIR}")
     return None
+
+
+def run_in_transaction(connection: apsw.Connection, reading: Awaitable[T]) -> T:
+    """Run a coroutine in a read transaction, without giving the event loop a turn.
+
+    All reads of the process share the connection. If another task ran meanwhile, it would miss the newest commits.
+    """
+    steps = reading.__await__()
+    connection.execute("BEGIN")
+    try:
+        next(steps)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result
+    finally:
+        steps.close()
+        if connection.in_transaction:  # some errors end the transaction
+            connection.execute("ROLLBACK")  # a commit would fail after a read of a damaged page
+    raise RuntimeError("a reader of a snapshot must wait for nothing but the snapshot")
 
 
 def shorten(connection: apsw.Connection) -> bool:

@@ -15,11 +15,11 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, TypeVar
 
 import apsw
 
@@ -74,6 +74,8 @@ _LOCK_SHARE: Final = 0.8
 """The part of its deadline for which a write waits for a lock. The rest is for the write itself."""
 _MIN_FREE_BYTES: Final = 64 << 10
 """With fewer free bytes than this, `ping` reports that the disk is full."""
+
+T = TypeVar("T")
 
 
 def _now_ms() -> int:
@@ -194,6 +196,11 @@ class SqliteStore(Store, Status):
         """Return records of the change log."""
         with self._damage.reading():
             return [changelog.read_record(self._reader, number, self._damage) for _, number in ids]
+
+    async def log_snapshot(self, read: Callable[[SqliteStore], Awaitable[T]]) -> T:
+        """Call `read` in one read transaction, so that it does not see a commit that the thread finishes meanwhile."""
+        with self._damage.reading():
+            return changelog.run_in_transaction(self._reader, read(self))
 
     # --- writing ------------------------------------------------------------------------------------------------------
 

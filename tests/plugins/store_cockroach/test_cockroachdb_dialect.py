@@ -177,6 +177,23 @@ async def test_concurrent_transactions_lose_no_update(store: PgwireStore, test_d
     assert sum((await store.log_watermarks()).numbers) == 5
 
 
+@pytest.mark.parametrize(("conflicts", "new_transactions"), [(2, 0), (10, 1)])
+async def test_a_snapshot_restarts_at_its_savepoint_after_a_conflict(
+    store: PgwireStore, conflicts: int, new_transactions: int
+) -> None:
+    """If the conflicts go on, it begins a new transaction. The server raises the error, so a restart is needed."""
+    remaining = iter(range(conflicts))
+
+    async def read(view):
+        if next(remaining, None) is not None:
+            await view._run.func.__self__.execute("DO $$ BEGIN RAISE serialization_failure; END $$")
+        return await view.get(["key"])
+
+    await store.apply([put("key")])
+    assert await store.log_snapshot(read) == await store.get(["key"])
+    assert store.pool().retries == new_transactions
+
+
 def test_the_log_selects_its_partition_by_the_primary_key_alone() -> None:
     """With another filter, CockroachDB would not lock the row when it reads it."""
     update = sql.statement("log", "CockroachDB").partition("UPDATE kvcore_partitions")[2].partition("RETURNING")[0]

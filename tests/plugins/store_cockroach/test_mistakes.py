@@ -13,6 +13,7 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Limits
 from kvcore.testing.waiting import read_all
 from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.store import PgwireStore
 from tests.plugins.store_cockroach import test_conformance as ours
 from tests.plugins.store_cockroach.calls import postgresql_only, query
@@ -51,6 +52,18 @@ class TestSequenceWithShortKeys(TestSequence):
     """Smaller records leave shorter gaps."""
 
     factory = plant(_TakesShortKeys, FACTORY)
+
+
+@must_fail("test_a_snapshot_has_the_log_and_the_entries_of_one_moment", "different moments")
+class TestReadCommitted(ours.TestPgwireStore):
+    """Each statement of a snapshot sees the newest commits."""
+
+    @pytest.fixture(autouse=True)
+    def _read_committed(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        async def render_begin(_: Connection) -> bytes:
+            return b"BEGIN READ ONLY;"
+
+        monkeypatch.setattr(Connection, "render_begin_snapshot", render_begin)
 
 
 class _ReadsEverything(PgwireStore):

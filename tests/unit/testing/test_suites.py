@@ -914,6 +914,22 @@ class _LogsHalfAVersion(MemoryStore):
         super()._append({key: version_base(version) for key, version in record.items()})
 
 
+@breaks("test_a_snapshot_has_the_log_and_the_entries_of_one_moment")
+class _HasNoSnapshots(MemoryStore):
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        await asyncio.sleep(0)  # as if it asked a server
+        return await super().get(keys)
+
+
+@breaks("test_a_snapshot_ends_if_its_reader_raises")
+class _HidesErrorsOfSnapshots(MemoryStore):
+    async def log_snapshot(self, read):
+        try:
+            return await read(self)
+        except ZeroDivisionError:
+            return None
+
+
 @breaks("test_returns_records_in_request_order")
 class _SortsRecords(MemoryStore):
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
