@@ -57,6 +57,18 @@ def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client
     assert client.head("/changes", headers=STREAM).status_code == 200
 
 
+def test_a_stream_marks_the_end_of_each_transaction(client: httpx.Client, key: str) -> None:
+    """The mark is a heartbeat whose `more` is false. It comes before any later change."""
+    with stream(client, prefix=key) as events:
+        next(events)
+        operations = [{"op": "put", "key": f"{key}/{name}", "value": 1} for name in "ab"]
+        client.post("/batch", json={"operations": operations, "atomic": True}).raise_for_status()
+        assert next(event for event in events if event["event"] != "heartbeat")["key"] == f"{key}/a"
+        client.put(f"/kv/{key}/later?ack=stored", content="1")
+        assert next(events)["key"] == f"{key}/b"
+        assert next(events).items() >= {"event": "heartbeat", "more": False}.items()
+
+
 def test_a_token_limits_its_watchers(tmp_path: Path) -> None:
     """It limits their prefix and their number, and they end when it is revoked. Its cookie works nowhere else."""
     file, reader, writer = tmp_path / "tokens.toml", new_token(), new_token()

@@ -1,1 +1,1 @@
-"""The store's change log: `log` reads it by cursors, and `feed` serves it to watchers."""
+"""The store's change log: `log` reads it by cursors, `pages` adds the entries, and `feed` serves watchers."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import heapq
 import re
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import chain, zip_longest
 from typing import Final, NamedTuple, cast
 
@@ -30,6 +31,9 @@ _EXPIRED_MESSAGE: Final = (
     "store.retention_changes), and a failover, restore, move or VACUUM FULL of the database: "
     "start again with after=beginning"
 )
+
+_ReadHeaders = Callable[[Sequence[RecordId]], Awaitable[Sequence[ChangeRecordHeader | None]]]
+_ReadRecords = Callable[[Sequence[RecordId]], Awaitable[Sequence[ChangeRecord | None]]]
 
 
 class ReadLimits(NamedTuple):
@@ -73,6 +77,14 @@ class Position(NamedTuple):
     def covers(self, watermarks: HighWatermarks) -> bool:
         """Return True if no partition is behind the high watermarks."""
         return all(number >= end for number, end in zip_longest(self.numbers, watermarks.numbers, fillvalue=0))
+
+    def is_end_of(self, watermarks: HighWatermarks) -> bool:
+        """Return True if no key is left to read before the high watermarks."""
+        return self.partial is None and self.covers(watermarks)
+
+    def is_near(self, watermarks: HighWatermarks) -> bool:
+        """Return True if so few records follow that one `ChangeLogReader.read` may reach the high watermarks."""
+        return sum(watermarks.numbers) - sum(self.numbers) <= _FEED_LIMITS.records
 
     @classmethod
     def parse(cls, text: str) -> Position:
@@ -119,9 +131,19 @@ class ChangeLogReader:
     def __init__(self, store: Tier[Store], deadline_s: float = PAGE_DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
         self.watermarks = store.guarded("log_watermarks", log.log_watermarks, deadline_s=deadline_s)
-        self._headers = store.guarded("log_headers", log.log_headers, results_for="all", deadline_s=deadline_s)
-        self._records = store.guarded("log_records", log.log_records, results_for="all", deadline_s=deadline_s)
+        self._headers: _ReadHeaders = store.guarded(
+            "log_headers", log.log_headers, results_for="all", deadline_s=deadline_s
+        )
+        self._records: _ReadRecords = store.guarded(
+            "log_records", log.log_records, results_for="all", deadline_s=deadline_s
+        )
         self._trim = store.guarded("trim_log", log.trim_log, deadline_s=deadline_s)
+
+    def reading_from(self, headers: _ReadHeaders, records: _ReadRecords) -> ChangeLogReader:
+        """Return a copy that gets headers and records from these functions, such as those of a snapshot."""
+        reader = copy.copy(self)
+        reader._headers, reader._records = headers, records  # noqa: SLF001 - the copy is of this class
+        return reader
 
     async def position(self, watermarks: HighWatermarks) -> Position:
         """Return the position at the high watermarks."""
@@ -325,14 +347,16 @@ class ChangeLogReader:
 
 def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks, limits: ReadLimits) -> list[list[RecordId]]:
     """Return the next records of each partition that has any."""
-    lagging = [(partition, end) for partition, end in enumerate(watermarks.numbers) if numbers[partition] < end]
-    return [
-        [
-            RecordId(partition, number)
-            for number in range(numbers[partition] + 1, end + 1)[: max(1, limits.records // len(lagging))]
-        ]
-        for partition, end in lagging
-    ]
+    unread = {
+        partition: range(numbers[partition] + 1, end + 1)
+        for partition, end in enumerate(watermarks.numbers)
+        if numbers[partition] < end
+    }
+
+    # One partition often has most of the records. So split the limit into equal shares only if not all records fit.
+    all_fit = sum(map(len, unread.values())) <= limits.records
+    share = None if all_fit else max(1, limits.records // len(unread))
+    return [[RecordId(partition, number) for number in rest[:share]] for partition, rest in unread.items()]
 
 
 def _merge_by_time(

@@ -87,7 +87,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
         LastSeen,
         "admits",
         lambda *_, **__: True,
-        ["backlog", "partition", "cache loss"],
+        ["backlog", "partition", "cache loss", "lost polls"],
         ["put", "delete"],
         "went back",
     ),

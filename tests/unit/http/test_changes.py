@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import AsyncIterator, Sequence
+from copy import copy as shallow_copy
 from typing import Any, NamedTuple
 
 import httpx
@@ -57,7 +58,9 @@ class PartitionedStore(MemoryStore):
         """Return the high watermarks."""
         if self.failure:
             raise UnavailableError(self.failure)
-        watermarks = HighWatermarks(epoch=self._epoch, numbers=tuple(self.watermarks))
+        watermarks = HighWatermarks(
+            epoch=self._epoch, numbers=tuple(self.watermarks), purge_horizon=self._purge_horizon
+        )
         return await asyncio.sleep(self.random.random() / 100, watermarks)  # virtual time
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
@@ -67,6 +70,16 @@ class PartitionedStore(MemoryStore):
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         """Return records."""
         return [self.records.get(id_, (None, None))[1] for id_ in ids]
+
+    async def log_snapshot(self, read):
+        """Read a copy of the store."""
+        view = shallow_copy(self)
+        view._entries, view.records, view.watermarks = dict(self._entries), dict(self.records), list(self.watermarks)
+        view.reads = 0
+        try:
+            return await read(view)
+        finally:
+            self.reads += view.reads
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         """Remove records."""
@@ -171,12 +184,13 @@ async def test_the_last_page_of_the_listing_has_more_only_after_a_change(
     assert (await harness.page(after=first["cursor"]))["more"] == has_changed
 
 
-async def test_a_full_page_does_not_defer_a_key_that_changes_again(harness: FeedHarness) -> None:
-    """Otherwise a watcher that stays behind would never get a hot key."""
+async def test_a_full_page_leaves_out_a_key_that_changes_again(harness: FeedHarness) -> None:
+    """Its entry is from a later commit than the keys on the next page."""
     start = await harness.current_cursor()
-    for key in "abcda":
+    for key in "abcdb":
         await harness.write(key, value=b"1" * 4000)
-    assert [item["key"] for item in (await harness.page(after=start))["data"]] == ["a", "b"]
+    assert [item["key"] for item in (await harness.page(after=start))["data"]] == ["a", "c"]
+    assert await harness.keys(start) == list("acdb")
 
 
 async def test_polls_do_not_close_the_circuit_breaker_of_the_store(harness: FeedHarness) -> None:
