@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, Literal, TypeVar
 
@@ -63,6 +64,7 @@ class CacheCalls:
 
         # Two thirds of a request's time are left for the store.
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
+        self._read = tier.guarded("read", tier.backend.read)
 
     def with_patience(
         self,
@@ -79,8 +81,8 @@ class CacheCalls:
             operation: The name for metrics and traces.
             call: The operation. The returned function only raises `UnavailableError`.
             results_for: See `Tier.guarded`.
-            is_repeatable: False if the call must not reach the cache twice. Its only attempt then gets the time of
-                both attempts.
+            is_repeatable: False if the call must not reach the cache twice. It then gets the long attempt, and a short
+                read decides whether its failure opens the breaker.
             ignores_open_breaker: Make the call even if the circuit breaker is open, and close the breaker if the call
                 succeeds. Writes need this, because other nodes may still read from the cache.
         """
@@ -90,15 +92,19 @@ class CacheCalls:
         if tier.backend.in_process:  # it cannot stall, and a timer would cost more than the call
             return tier.without_breaker().guarded(operation, call, deadline_s=math.inf, results_for=results_for)
 
-        # Both attempts share `_stall_s`. For example, 1 s is split into a short attempt of 0.1 s and a long attempt of
-        # 0.9 s. The short attempt ignores the breaker, so only a failure of the long attempt opens the breaker.
-        has_two_attempts = is_repeatable and 2 * deadline_s <= self._stall_s
+        # Two attempts share `_stall_s`. For example, 1 s is split into a short attempt of 0.1 s and a long attempt of
+        # 0.9 s. The first attempt ignores the breaker, so only a failure of the second one opens the breaker.
+        has_two_attempts = 2 * deadline_s <= self._stall_s
         long_deadline_s = round(self._stall_s - deadline_s if has_two_attempts else self._stall_s, 2)
 
         short_attempt = tier.without_breaker().guarded(operation, call, results_for=results_for)
-        long_attempt = tier.guarded(operation, call, deadline_s=long_deadline_s, results_for=results_for)
+        long_tier = tier.without_breaker() if has_two_attempts and not is_repeatable else tier
+        long_attempt = long_tier.guarded(operation, call, deadline_s=long_deadline_s, results_for=results_for)
         # While the breaker is open, this call fails at once, unless it is time to test whether the cache is back.
         trial = tier.guarded(operation, call, results_for=results_for)
+
+        # If the long attempt times out and the breaker stays closed, this process was paused. It then tries once more.
+        attempts = [short_attempt, long_attempt] if has_two_attempts and is_repeatable else [long_attempt]
 
         async def call_cache(items: Sequence[ItemT]) -> Sequence[Result]:
             if breaker.state is not BreakerState.CLOSED:
@@ -107,12 +113,16 @@ class CacheCalls:
                 breaker.record_success()
                 return results
 
-            if has_two_attempts:
+            for attempt in attempts:
                 try:
-                    return await short_attempt(items)
+                    return await attempt(items)
                 except UnavailableError as error:
                     has_replied = isinstance(error, (BackendError, OverloadedError))
-                    if has_replied:
+                    if has_replied or breaker.state is not BreakerState.CLOSED:
+                        raise
+                    if not is_repeatable:
+                        with suppress(UnavailableError):
+                            await self._read([PROBE.key])
                         raise
 
             return await long_attempt(items)

@@ -235,8 +235,8 @@ async def test_a_paused_node_reads_from_a_healthy_master(private_server, make_se
                 await asyncio.sleep(0)  # ends as soon as the check has begun
         elif moment == "during an outage":
             redis_command(private_server.port, "CONFIG", "SET", "min-replicas-to-write", "1")
-            while cache.pool().retries < 2:  # noqa: ASYNC110 - the monitor has no event for it
-                await asyncio.sleep(0.01)
+            while cache.pool().retries < 2:
+                await asyncio.sleep(0.01)  # the monitor does not announce its attempts
             redis_command(private_server.port, "CONFIG", "SET", "min-replicas-to-write", "0")
 
         await pause_process()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import count
+from types import SimpleNamespace
 from typing import TypeVar
 
 import pytest
@@ -101,6 +103,26 @@ async def test_a_read_is_sent_again_if_one_connection_fails(fault: Fault) -> Non
     """The cache itself works."""
     cluster, node = await make_cluster()
     cluster.cache.faults.planned.append(fault)
+    assert await read_value(node) == b"1"
+
+
+async def test_a_write_that_times_out_alone_opens_no_breaker():
+    """A pause of the node can end just after the deadline of a reservation, which must not be sent twice."""
+    cluster, node = await make_cluster()
+    for task in cluster.invalidators:
+        task.cancel()  # so that the write meets the fault
+    cluster.cache.faults.planned.append("hang")
+    await node.put("other", b"1")
+    assert await read_value(node) == b"1"
+
+
+async def test_a_read_is_sent_again_if_the_node_was_paused_during_its_last_attempt(monkeypatch):
+    """The tier measures with the real clock how late it has noticed a timeout."""
+    cluster, node = await make_cluster()
+    for task in cluster.invalidators:
+        task.cancel()  # so that the read meets the faults
+    monkeypatch.setattr("kvcore.node.tiers.tier.time", SimpleNamespace(perf_counter=count(step=3).__next__))
+    cluster.cache.faults.planned += ["hang", "hang"]
     assert await read_value(node) == b"1"
 
 
