@@ -106,9 +106,11 @@ def _format_figures(cluster: Cluster) -> str:
         rows.append(("hit rate", format_percent(metrics.hit_ratio)))
         rows.append(("cache staleness", format_duration(metrics.cache_staleness_s)))
     if "queue" in cluster.tiers:
-        is_stuck = cluster.queue_waiting and not metrics.workers and metrics.queue_lag_s is None
+        waiting = cluster.queue_waiting
+        knows_workers = not metrics.detail and all(process.status != "unknown" for process in cluster.processes)
+        is_stuck = waiting and knows_workers and not metrics.workers and metrics.queue_lag_s is None
         rows.append(("queue lag", "no worker" if is_stuck else format_duration(metrics.queue_lag_s)))
-        rows.append(("waiting messages", format_number(cluster.queue_waiting)))
+        rows.append(("waiting messages", "unknown" if waiting is None else format_number(waiting)))
 
     return format_table(rows)
 

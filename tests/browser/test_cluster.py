@@ -110,19 +110,29 @@ def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -
 
 
 @pytest.mark.slow
-def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """Only workers measure it, so the page says that they are missing."""
+@pytest.mark.parametrize(
+    ("waiting", "detail", "lag"),
+    [
+        (5, "", "no worker"),
+        (5, "the reports cannot be read now", "\N{EN DASH}"),
+        (None, "", "\N{EN DASH}"),
+    ],
+)
+def test_the_figures_of_the_queue_say_what_is_known(open_console, node, waiting, detail, lag):
+    """Only workers measure the lag, so the page says that they are missing, unless their reports are."""
 
     def with_backlog(route: Route) -> None:
         document: Any = route.fetch().json()
-        document["data"]["queue_waiting"] = 5
-        document["data"]["metrics"] |= {"workers": 0, "queue_lag_s": None}
+        document["data"]["queue_waiting"] = waiting
+        document["data"]["metrics"] |= {"workers": 0, "queue_lag_s": None, "detail": detail}
         route.fulfill(json=document)
 
     console = open_console(node.url, "deletions", polls_fast=True)
     console.page.route("**/admin/cluster", with_backlog)
     console.open("status")
-    expect(console.get_property("Queue lag", parent=console.page.get_by_role("main"))).to_have_text("no worker")
+    main = console.page.get_by_role("main")
+    expect(console.get_property("Waiting messages", parent=main)).to_have_text(str(waiting or "unknown"))
+    expect(console.get_property("Queue lag", parent=main)).to_have_text(lag)
 
 
 @pytest.mark.slow

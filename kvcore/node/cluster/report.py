@@ -82,6 +82,10 @@ def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]
             errors.append({status: sum(buckets.values())})
 
     queue = metrics.worker.queue_stats
+    messages = None
+    if queue is not None and queue.oldest_unacked_ms != 0:  # 0: a worker has not said what it holds
+        messages = sum([*queue.waiting.values(), *(queue.unacked or {}).values()])
+
     return ProcessMetrics(
         duration_s=round(uptime_s, 3),
         requests=add_up(requests),
@@ -99,7 +103,7 @@ def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]
         oldest_write_s=round(metrics.worker.oldest_s(), 3),
         clock_ahead_s=metrics.clock_ahead.value,
         open_breakers=sorted(open_breakers),
-        queue_messages=None if queue is None else sum([*queue.waiting.values(), *(queue.unacked or {}).values()]),
+        queue_messages=messages,
         dead_letters=None if queue is None else queue.dead_letters,
         connections=int(metrics.http.connections.value),
         memory_bytes=_read_memory_bytes(),

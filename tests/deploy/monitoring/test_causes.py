@@ -122,13 +122,16 @@ def test_nodes_tell_whether_workers_run(state: str, expected: list[str], tmp_pat
     assert_firing(tmp_path, replay(state, roles=["node"]), {15: expected})
 
 
-@pytest.mark.parametrize(("state", "workers"), [("healthy, idle", 2), ("workers stopped, idle", 0)])
-def test_the_dashboard_counts_workers(state: str, workers: int, tmp_path: Path) -> None:
-    """The dashboard shows the number of workers, even if that is 0."""
+@pytest.mark.parametrize(
+    ("state", "workers"),
+    [("healthy, idle", {"{}": 2}), ("workers stopped, idle", {"{}": 0}), ("all brokers killed, idle", {})],
+)
+def test_the_dashboard_counts_workers(state: str, workers: dict[str, int], tmp_path: Path) -> None:
+    """The dashboard shows the number of workers, even if that is 0, but none while the queue cannot count them."""
     panels = json.loads((MONITORING / "dashboards/kvcore-workers.json").read_text(encoding="utf-8"))["panels"]
     (query,) = [panel["targets"][0]["expr"] for panel in panels if panel["title"] == "Workers on the queue"]
 
-    assert_query(tmp_path, replay(state), expand_variables(query), {5: {"{}": workers}})
+    assert_query(tmp_path, replay(state), expand_variables(query), {5: workers})
 
 
 def test_other_jobs_raise_no_alert(tmp_path: Path) -> None:

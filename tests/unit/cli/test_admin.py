@@ -125,6 +125,19 @@ def test_a_rate_has_few_digits(node: FakeNode, rate: float, text: str) -> None:
     assert ["requests", text] in map(str.split, kvctl("status").stdout.splitlines())
 
 
+@pytest.mark.parametrize(
+    ("waiting", "detail", "row"),
+    [(5, "", "queue lag no worker"), (5, "reports are missing", "queue lag -"), (None, "", "waiting messages unknown")],
+)
+def test_the_figures_of_the_queue_say_what_is_known(node, waiting, detail, row):
+    """Workers may run although their reports cannot be read, and messages may wait although nobody can count them."""
+    view = msgspec.to_builtins(make_view(make_process("a1", "a:1"))) | {"queue_waiting": waiting}
+    view["tiers"]["queue"] = {"backend": "rabbitmq", "status": "up", "detail": "", "servers": []}
+    view["metrics"] |= {"workers": 0, "queue_lag_s": None, "detail": detail}
+    node.respond_with(data_response(view))
+    assert row.split() in map(str.split, kvctl("status").stdout.splitlines())
+
+
 def test_status_watches_through_an_outage(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each view is printed. Only an error that waiting cannot cure ends the command."""
     monkeypatch.setattr("time.sleep", lambda _: None)

@@ -149,8 +149,9 @@ function* findTrafficProblems() {
 /** @param {Metrics} metrics */
 function createFigures(metrics) {
   const { cache, queue } = lastKnownCluster()?.tiers ?? currentHealth()?.components ?? {};
-  const waiting = lastKnownCluster()?.queue_waiting;
-  const isStuck = waiting && !metrics.workers && metrics.queue_lag_s === null;
+  const waiting = currentCluster()?.queue_waiting ?? null;
+  const knowsWorkers = !metrics.detail && !currentCluster()?.processes.some(({ status }) => status === "unknown");
+  const isStuck = waiting && knowsWorkers && !metrics.workers && metrics.queue_lag_s === null;
   const figures = [
     ["Requests", formatRate(sum(metrics.requests_per_s))],
     ["Errors", formatRate(sum(metrics.errors_per_s))],
@@ -158,7 +159,7 @@ function createFigures(metrics) {
     cache && ["Hit rate", formatPercent(metrics.hit_ratio)],
     cache && ["Cache staleness", formatDuration(metrics.cache_staleness_s)],
     queue && ["Queue lag", isStuck ? "no worker" : formatDuration(metrics.queue_lag_s)],
-    queue && waiting !== undefined && ["Waiting messages", formatNumber(waiting)],
+    queue && lastKnownCluster() && ["Waiting messages", waiting === null ? "unknown" : formatNumber(waiting)],
   ];
   return createProperties(figures.filter(Boolean));
 }
