@@ -379,6 +379,15 @@ groups:
           summary: No worker reads from the queue, so accepted writes do not reach the store
           runbook_url: docs/operate/alerts.md#kvcorenoworker
 
+      - alert: KvcoreWaitingForWorkers
+        # After the loss of a machine, this ends by itself within a minute.
+        expr: count(kvcore_waiting_for_workers == 1) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes on which listings and transactions fail until the workers have stored all queued writes: {{ $value }}"
+          runbook_url: docs/operate/alerts.md#kvcorewaitingforworkers
+
       - alert: KvcoreLagOldest
         expr: max(kvcore_lag_oldest_seconds) > 60
         for: 2m

@@ -613,6 +613,24 @@ tests:
     alert_rule_test:
       - {eval_time: 20m, alertname: KvcoreNoWorker, exp_alerts: []}
 
+  # Does not fire for a short wait, and ends with a long one.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_waiting_for_workers{job="kvcore-node", instance="node-1:8000"}'
+        values: '0 0 1 0 0 1 1 1 0'
+      - series: 'kvcore_waiting_for_workers{job="kvcore-node", instance="node-2:8000"}'
+        values: '0x8'
+    alert_rule_test:
+      - {eval_time: 2m, alertname: KvcoreWaitingForWorkers, exp_alerts: []}
+      - eval_time: 6m
+        alertname: KvcoreWaitingForWorkers
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "Nodes on which listings and transactions fail until the workers have stored all queued writes: 1"
+              runbook_url: docs/operate/alerts.md#kvcorewaitingforworkers
+      - {eval_time: 8m, alertname: KvcoreWaitingForWorkers, exp_alerts: []}
+
   - interval: 1m
     input_series:
       - series: 'kvcore_lag_oldest_seconds{job="kvcore-worker", instance="worker-1:8001"}'

@@ -1,11 +1,17 @@
 """The state of a node: `/health` and `/cache/stats`."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
 from kvcore.model import Ack, Limits
+
+QUEUE_NEEDS_PINS: Final = (
+    "it takes no writes without a cache that pins them, so each write waits for the store: set cache.backend to such a"
+    ' cache, or set queue.backend to "none" once the queue is empty'
+)
+"""The warning of a queue that has no cache with the capability PINNING."""
 
 
 class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -14,7 +20,7 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is
     the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed, or why the breaker
     is open. A store that serves reads but takes no writes is `up`, with `reads_only`. `warnings` are conditions on the
-    server that endanger data.
+    server that endanger data, or that keep the tier from doing its work.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]
@@ -36,8 +42,9 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     its work. `unhealthy`: it cannot; a node still serves reads from its cache. `problems` has one line for each cause,
     and during an outage, `impact` says what still works. `detail` has the errors of the process itself, including
     consequences. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
-    `ack=accepted` uses its queue. With `is_clock_set_back`, it refuses writes. `info` has numbers from plugins, such as
-    the age of the last backup.
+    `ack=accepted` uses its queue. With `is_clock_set_back`, it refuses writes. With `is_waiting_for_workers`, the cache
+    cannot say which writes are queued, so listings and transactions fail. `info` has numbers from plugins, such as the
+    age of the last backup.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]
@@ -51,6 +58,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     default_ack: Ack | None = None
     can_queue_writes: bool = False
     is_clock_set_back: bool = False
+    is_waiting_for_workers: bool = False
     detail: str = ""
     info: dict[str, float | None] = {}
 

@@ -13,6 +13,7 @@ import pytest
 
 from deploy.servers import PostgresServer, ServerGroup
 from deploy.servers.process import wait_until
+from deploy.servers.redis import redis_command
 from tests.cluster import test_faults as faults
 from tests.cluster.fault_runner import Fault
 from tests.cluster.probes import database_is_up, leader_is_elected
@@ -37,6 +38,7 @@ REQUESTS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
 WORKS, QUEUED, FAILS = "works", "queued", "fails"
 READS = ("cached read", "read", "listing")
 READS_ONLY = "writes are refused by the store, although it serves reads"
+_NEED_WORKERS = dict.fromkeys(("read", "listing", "conditional write", "deletion by prefix"), FAILS)
 
 CLAIMS: Final[dict[str, dict[str, str]]] = {
     "Reads and writes still work.": dict.fromkeys((*READS, "plain write", "conditional write"), WORKS),
@@ -52,6 +54,12 @@ CLAIMS: Final[dict[str, dict[str, str]]] = {
     "Writes fail.": {"plain write": FAILS, "conditional write": FAILS},
     "Writes still work.": dict.fromkeys(("plain write", "conditional write", "deletion by prefix"), WORKS),
     "Writes still work, and go directly to the store.": {"plain write": WORKS, "conditional write": WORKS},
+    "Plain reads and writes still work.": {"cached read": WORKS, "plain write": WORKS},
+    **{
+        "Listings, watches, transactions, increments, locks, conditional writes, deletions by prefix and reads with"
+        f" no-cache fail until {first}the workers have stored all earlier writes.": _NEED_WORKERS
+        for first in ("", "the queue is back and ", "a worker runs and ")
+    },
     "the store is down": {"read": FAILS, "conditional write": FAILS},
     READS_ONLY: {"read": WORKS, "listing": WORKS, "conditional write": FAILS},
 }
@@ -97,6 +105,18 @@ def all_workers_killed(topology: Topology) -> Fault:
     return Fault(inject=lambda: faults.kill_all(workers), has_recovered=workers[0].is_ready)
 
 
+def cache_emptied_without_workers(topology: Topology) -> Fault:
+    """Every server runs, but nobody can say what a queued write has changed."""
+    workers, master = topology.service.workers, topology.redis.current_master()
+
+    def inject() -> None:
+        faults.kill_all(workers)
+        send(topology.urls[0], "plain write")
+        redis_command(master.port, "FLUSHALL", password=topology.redis.password)
+
+    return Fault(inject=inject, has_recovered=workers[0].is_ready)
+
+
 EXPECTED: Final[dict[Callable[[Topology], Fault], str]] = {
     **dict.fromkeys((*faults.QUICK_FAULTS, *faults.SLOW_FAULTS), " is down"),
     faults.all_redis_killed: "Writes still work.",
@@ -108,6 +128,7 @@ EXPECTED: Final[dict[Callable[[Topology], Fault], str]] = {
     standby_missing: READS_ONLY,
     rabbitmq_majority_killed: "the queue is down",
     all_workers_killed: "wait in the queue until a worker runs.",
+    cache_emptied_without_workers: "fail until a worker runs and the workers have stored all earlier writes.",
 }
 """What the status must come to say during each fault, so that it does not pass by saying nothing."""
 

@@ -10,10 +10,12 @@ from typing import Final
 
 import msgspec
 
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import Diagnosis, Finding, Kind
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.registry import PluginRegistry
+from kvcore.wire.health import QUEUE_NEEDS_PINS
 
 _TIMEOUT_S: Final = 20.0
 _SKEW_WARNING_MS: Final = 1000
@@ -42,6 +44,7 @@ async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[T
 
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
+    local_findings += _queue_findings(resolved, plugins)
     expiring = sorted(set(check_certificates(resolved, unreadable_files=set())))
     local_findings += [Finding(level="warning", subject="TLS", summary=each, remedy="renew it") for each in expiring]
     return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections
@@ -103,6 +106,14 @@ def clock_findings(ahead_ms: Mapping[str, int], max_ahead_ms: int) -> list[Findi
             f" clock.max_ahead_s ({max_ahead_ms / 1000:g} s) ahead",
         )
     ]
+
+
+def _queue_findings(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[Finding]:
+    cache = plugins.choose("cache", resolved.settings.cache.backend) if "cache" in resolved.backends else None
+    if "queue" not in resolved.backends or (cache is not None and Capability.PINNING in cache.capabilities):
+        return []
+    summary, _, remedy = QUEUE_NEEDS_PINS.partition(": ")
+    return [Finding(level="warning", subject="queue", summary=summary, remedy=remedy)]
 
 
 def _plugin_findings(plugins: PluginRegistry) -> list[Finding]:

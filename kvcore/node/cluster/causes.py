@@ -24,7 +24,10 @@ _DOWN: Final = {kind: f"the {kind} is down" for kind in ("store", "queue", "cach
 _FAILING: Final = {kind: f"the {kind} responds, but recent calls to it have failed" for kind in _DOWN}
 _DISK_FULL: Final = "the disk of the store is full: delete keys, or free disk space"
 _NO_WORKER: Final = "no worker takes the writes from the queue: start one with `kvctl worker`"
-_PREDICTABLE: Final = ("down", "full")
+WAITING_FOR_WORKERS: Final = (
+    "listings and transactions fail: the cache cannot say which writes are queued, so they wait for the workers"
+)
+_PREDICTABLE: Final = ("down", "full", "unknown")
 """The faults whose impact is known. With any other fault, the summary promises nothing."""
 _JUDGED: Final = ("healthy", "degraded", "unhealthy", "starting")
 """The statuses of a process that come from a current health check."""
@@ -33,10 +36,12 @@ _JUDGED: Final = ("healthy", "degraded", "unhealthy", "starting")
 def find_faults(health: Health) -> dict[str, str]:
     """Return the fault of each part of a process that has one, such as {"store": "down"}.
 
-    A tier is "down", "failing", "reads-only" or "full". The "clock" is "set-back". These names travel in reports.
+    A tier is "down", "failing", "reads-only" or "full". The "clock" is "set-back". The "backlog" is "unknown" if
+    requests wait for the workers in vain. These names travel in reports.
     """
     faults = {kind: _find_fault(kind, component) for kind, component in health.components.items()}
     faults["clock"] = "set-back" if health.is_clock_set_back else ""
+    faults["backlog"] = "unknown" if health.is_waiting_for_workers else ""
     return {part: fault for part, fault in faults.items() if fault}
 
 
@@ -160,7 +165,9 @@ def describe_cluster_impact(
     """
     faults = find_faults(health)
     has_unknown_node = any(report.role == "node" and report.status in ("starting", "unknown") for report in reports)
-    has_other_faults = any(report.faults != faults for report in reports if report.status in _JUDGED)
+    # Workers do not check the backlog, and other nodes may not have done so yet.
+    same_faults = (faults, {part: fault for part, fault in faults.items() if part != "backlog"})
+    has_other_faults = any(report.faults not in same_faults for report in reports if report.status in _JUDGED)
     if has_unknown_node or has_other_faults:
         return ""
 
@@ -188,8 +195,14 @@ def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
     is_full = faults.get("store") == "full"
     has_queue = health.can_queue_writes and "queue" in health.components
     # Without the cache, only the workers can show that no accepted write is missing: see `kvcore.node.writes.backlog`.
-    if has_queue and "cache" in down and "store" not in down and (needs_worker or "queue" in down):
-        return "Plain reads and writes still work. Listings, transactions and reads from the store can fail."
+    is_waiting = health.is_waiting_for_workers or (has_queue and "cache" in down and needs_worker)
+    if is_waiting and "store" not in down:
+        first = "the queue is back and " if "queue" in down else "a worker runs and " if needs_worker else ""
+        return (
+            f"Plain {'reads' if is_full else 'reads and writes'} still work. Listings, watches, transactions,"
+            " increments, locks, conditional writes, deletions by prefix and reads with no-cache fail until"
+            f" {first}the workers have stored all earlier writes."
+        )
 
     can_queue = has_queue and down.isdisjoint({"queue", "cache"})  # only the cache could show a queued write
     queued = "Plain writes over HTTP" if health.default_ack == "accepted" else "Plain writes with ack=accepted"

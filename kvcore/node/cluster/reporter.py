@@ -127,9 +127,10 @@ class Reporter:
         )
         return read_metrics(self._metrics, self._now_s() - self._started_at, open_breakers)
 
-    async def report(self) -> Report:
-        """Return the present state of this process."""
-        health = await self.health.latest(_INTERVAL_S / 2 if self._suspects_problem() else _HEALTH_INTERVAL_S)
+    async def report(self, *, checks_health: bool = False) -> Report:
+        """Return the present state of this process. With `checks_health`, use no check that is older than a second."""
+        is_due = checks_health or self._suspects_problem()
+        health = await self.health.latest(_INTERVAL_S / 2 if is_due else _HEALTH_INTERVAL_S)
 
         phase = self._get_phase()
         if phase != "ready":

@@ -104,8 +104,8 @@ class ClusterView:
     async def _read_cluster(self) -> Cluster:
         """Collect the state of all processes and servers, and derive the cluster's problems and status from it."""
         health, (processes, why_incomplete), queue_stats, servers_by_tier = await asyncio.gather(
-            self._reporter.health.latest(_INTERVAL_S),  # first, so that this node's own report can use the result
-            self._read_processes(),
+            self._reporter.health.latest(_INTERVAL_S),
+            self._read_processes(checks_health=True),
             self._read_queue_stats(),
             asyncio.gather(*map(self._read_servers, self._tiers)),
         )
@@ -145,10 +145,11 @@ class ClusterView:
             tokens=_find_busiest_tokens(processes),
         )
 
-    async def _read_processes(self) -> tuple[list[_Process], str]:
+    async def _read_processes(self, *, checks_health: bool = False) -> tuple[list[_Process], str]:
         """Return all processes, and why some may be missing."""
         own_report, results = await asyncio.gather(
-            self._reporter.report(), asyncio.gather(*(call.latest(_INTERVAL_S) for call in self._reports.values()))
+            self._reporter.report(checks_health=checks_health),
+            asyncio.gather(*(call.latest(_INTERVAL_S) for call in self._reports.values())),
         )
         # Here the results only show which tiers respond. `_decode_reports` uses each tier's last successful read.
         readable_tiers = [

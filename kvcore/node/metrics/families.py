@@ -51,6 +51,10 @@ class Metrics:
         self.ready = families.gauge(
             "kvcore_ready", "1 if the process is ready, 0 until it has reached its store and while it drains."
         ).labels()
+        self.waiting_for_workers = families.gauge(
+            "kvcore_waiting_for_workers",
+            "1 while listings and transactions fail on this node, because the cache cannot say which writes are queued.",
+        ).labels()
         self.clock_ahead = families.gauge(
             "kvcore_clock_ahead_seconds",
             "How far the newest version that the node has seen is ahead of its clock. A refused version counts for a minute. If"

@@ -25,7 +25,7 @@ from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
 from msgspec.structs import replace
 
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.factory import Kind, require
+from kvcore.backends.factory import Kind
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.config.settings import TierSettings
 from kvcore.errors import (
@@ -129,6 +129,11 @@ class Tier(Generic[B]):
         if capability not in backend.capabilities:
             raise UnsupportedError(f"{self.name} lacks the capability '{capability}': choose another backend")
         return backend
+
+    def list_warnings(self) -> tuple[str, ...]:
+        """Return the warnings of a backend with the capability STATUS."""
+        backend: Any = self.backend
+        return tuple(backend.warnings()) if Capability.STATUS in backend.capabilities else ()
 
     def guarded(
         self,
@@ -348,8 +353,6 @@ async def _ping(tier: Tier[Any]) -> ComponentHealth:
         if breaker.state is not BreakerState.CLOSED:
             detail = detail or breaker.last_error
 
-    has_status = Capability.STATUS in tier.backend.capabilities
-    warnings = require(tier.backend, Capability.STATUS).warnings() if has_status else ()
     return ComponentHealth(
         status="down" if is_down else "up",
         backend=tier.settings.backend,
@@ -357,7 +360,7 @@ async def _ping(tier: Tier[Any]) -> ComponentHealth:
         breaker=tier.breaker_state,
         ping_ms=ping_ms,
         detail=detail,
-        warnings=tuple(warnings),
+        warnings=tier.list_warnings(),
     )
 
 

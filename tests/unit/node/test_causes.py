@@ -18,6 +18,7 @@ NO_WORKER = "no worker takes the writes from the queue: start one with `kvctl wo
 UP = ComponentHealth(status="up", backend="", breaker="closed", ping_ms=0)
 DOWN = replace(UP, status="down")
 WITHOUT_STORE = Health(status="degraded", version="", node="", profile="", components={"store": DOWN})
+WAITING = {"is_waiting_for_workers": True}
 FAULTS = {STORE: ("store", "down"), QUEUE: ("queue", "down"), CACHE: ("cache", "down"), FAILING: ("store", "failing")}
 
 
@@ -112,8 +113,10 @@ def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str)
         ([CACHE], {}, "slower. Writes still work."),
         ([CACHE], {"can_queue_writes": False}, "slower. Writes still work, except for deletions by prefix."),
         ([QUEUE], {}, "Reads still work. Writes still work, and go directly to the store."),
-        ([CACHE, NO_WORKER], {}, "Plain reads and writes still work. Listings, transactions and reads from the store"),
-        ([CACHE, QUEUE], {}, "Plain reads and writes still work. Listings, transactions and reads from the store"),
+        ([CACHE, NO_WORKER], {}, "no-cache fail until a worker runs and the workers have stored all earlier writes."),
+        ([CACHE, QUEUE], WAITING, "Plain reads and writes still work. Listings, watches, transactions,"),
+        ([QUEUE], WAITING, "fail until the queue is back and the workers have stored all earlier writes."),
+        ([], WAITING, "fail until the workers have stored all earlier writes."),
         ([NO_WORKER], {}, "wait in the queue until a worker runs."),
         ([STORE], {"components": {"store": DOWN}}, "Reads fail. Writes fail."),
     ],
@@ -157,6 +160,7 @@ def test_the_impact_promises_no_writes_that_the_node_may_refuse(members: dict[st
         ([node()], tier("up", "up"), ""),
         ([node()], tier("degraded", "down"), ""),  # the health check has not noticed the outage yet
         ([node(), node("degraded", CACHE)], tier("degraded", "down", "up"), ""),
+        ([node(), replace(node("degraded"), faults={"backlog": "unknown"})], tier("degraded", "down", "up"), ""),
     ],
 )
 def test_the_impact_of_a_lost_server_is_that_all_works(

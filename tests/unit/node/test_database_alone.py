@@ -16,6 +16,7 @@ from kvcore.errors import PluginError, UnavailableError, UnsupportedError
 from kvcore.node.admin import migrations
 from kvcore.node.runtime import open_node
 from kvcore.registry import load_plugins
+from kvcore.wire.health import QUEUE_NEEDS_PINS
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 
 STORE = {"KVCORE_STORE": "postgresql://shop@db/shop"}
@@ -64,7 +65,7 @@ async def test_a_node_without_a_cache_reads_its_writes(queue: str) -> None:
         assert result.entry.version == write_result.version
         assert result.cache == "bypass"
         health = await node.health()
-        assert health.status == "healthy"
+        assert health.problems == (() if queue == "none" else (f"the queue warns: {QUEUE_NEEDS_PINS}",))
         assert "cache" not in health.components
         assert "invalidator" not in {task.get_name() for task in asyncio.all_tasks()}
         with pytest.raises(UnsupportedError, match="no cache"):

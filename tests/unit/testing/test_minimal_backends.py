@@ -34,6 +34,7 @@ from kvcore.plugin import RefusedByPluginError, Write
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
 from kvcore.testing import CacheConformance, QueueConformance, eventually
 from kvcore.testing.samples import version
+from kvcore.wire.health import QUEUE_NEEDS_PINS
 from kvcore_queue_memory import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory import FACTORY as MEMORY_STORE
 from kvcore_store_memory import MemoryStore
@@ -240,7 +241,7 @@ async def test_an_accepted_write_is_stored_before_the_response(plugin: MinimalPl
             assert entry is not None
             assert entry.value == b"%d" % value
             assert await read(client, "key") == value
-        assert (await client.get("/health")).json()["status"] == "healthy"
+        assert (await client.get("/health")).json()["problems"] == [f"the queue warns: {QUEUE_NEEDS_PINS}"]
 
 
 async def test_deletion_by_prefix_removes_cached_keys(plugin: MinimalPlugin) -> None:

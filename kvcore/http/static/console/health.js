@@ -176,6 +176,7 @@ export function describeTier(kind) {
       ? "Has all keys. Serves listings, conditional writes, and reads of keys that are not cached."
       : "Has all keys. Serves all reads, because this node has no cache.";
 
+  // A queue that lacks a cache that pins has a warning, so the node is not healthy then.
   if (!canQueue) return "Takes no writes, because it is less durable than the store.";
   const writes = defaultAck === "stored" ? "writes with ack=accepted" : "writes over HTTP";
   return `Accepts ${writes}, and keeps them until a worker has stored them.`;
