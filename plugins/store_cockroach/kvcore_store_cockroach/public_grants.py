@@ -2,7 +2,7 @@
 
 A database can grant each new table to other roles (`ALTER DEFAULT PRIVILEGES`). Supabase grants them to `anon` and
 `authenticated`, and its web API then serves them to the public. `pg_restore` creates new tables too, so one numbered
-migration would not be enough: every run of `migrate` revokes these grants. Grants to all other roles stay.
+migration would not be enough: every `migrate` and every `accept` revokes these grants. Those to other roles stay.
 """
 
 import logging
@@ -51,4 +51,4 @@ async def revoke_public_grants(connection: Connection, tables: Sequence[str]) ->
     if remaining:
         logger.warning("the tables are open to a public role. As their owner, run: %s", "; ".join(remaining))
     else:
-        logger.info("closed the tables to public roles: %s", "; ".join(statements))
+        logger.warning("closed the tables to public roles: %s", "; ".join(statements))

@@ -26,7 +26,8 @@ from psycopg.types.numeric import Int8
 from kvcore.plugin import IdentityTracker, ServerState, StoreIdentity, UnavailableError, derive_store_id
 from kvcore_store_cockroach.connection import Connection, connect, connect_to_primaries, time_limit
 from kvcore_store_cockroach.errors import PLAIN_TEXT, StandbyError, WrongServerError, classify_error, format_error
-from kvcore_store_cockroach.schema import check
+from kvcore_store_cockroach.public_grants import revoke_public_grants
+from kvcore_store_cockroach.schema import check, tables
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import ServerAddress, Target
 
@@ -349,6 +350,7 @@ async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
         try:
             await identify(connection)
             observe(connection, tracker)
+            await revoke_public_grants(connection, tables(connection.server))  # a restore or a move creates new tables
             seen_ms = Int8((tracker.newest or connection.identity).accepted_at_ms)
             ((accepted_at_ms,),) = await connection.run("accept", {"seen_ms": seen_ms})
         except psycopg.Error as error:

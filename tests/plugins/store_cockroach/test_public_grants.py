@@ -8,9 +8,11 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
+from kvcore.backends.identity import IdentityTracker
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.servers import accept
 from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put, query
 from tests.plugins.store_cockroach.disguise import disguise_as_cockroachdb
@@ -92,6 +94,13 @@ async def test_an_existing_store_is_reported_and_closed(
         await store.apply([put("key")])
 
     assert await find_open(test_db, "public", "anon", "authenticated") == {"kvcore_notes"}
+
+
+async def test_a_moved_store_is_closed_when_it_is_accepted(test_db: CockroachSettings, execute: Execute) -> None:
+    """The tables that `pg_restore` creates get the default privileges of their new database."""
+    await execute("GRANT ALL ON ALL TABLES IN SCHEMA public TO anon")
+    await accept(test_db, IdentityTracker())
+    assert await find_open(test_db, "anon") == set()
 
 
 async def test_a_user_who_does_not_own_the_tables_gets_the_statements(
