@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import Result
@@ -103,7 +104,6 @@ def test_the_doctor_reads_the_store_of_a_running_or_killed_node(
         ({"auth.open_metrics": "false"}, "needs a token"),
         ({"http.tls_cert_file": "missing.crt", "http.tls_key_file": "missing.key"}, "missing."),
         ({"http.host": "192.0.2.1", "auth.mode": "none"}, "does not have the address"),
-        ({"tracing.exporter": "otel", "tracing.otel.endpoint": "nonsense"}, "not a URL"),
     ],
 )
 def test_the_doctor_finds_settings_that_stop_a_start(settings: Settings, message: str) -> None:
@@ -111,6 +111,14 @@ def test_the_doctor_finds_settings_that_stop_a_start(settings: Settings, message
     result = run({"profile": "memory"} | settings, "doctor")
     assert result.exit_code == 1
     assert message in result.output
+
+
+def test_the_doctor_opens_the_tracer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exporter may refuse its settings only when it is opened."""
+    monkeypatch.setattr(
+        "kvcore_tracing_otel.exporter.open_tracer", Mock(side_effect=SettingsError("no such collector"))
+    )
+    assert "no such collector" in run({"profile": "memory", "tracing.exporter": "otel"}, "doctor").stdout
 
 
 def test_a_port_in_use_is_no_error() -> None:
@@ -137,6 +145,14 @@ def test_the_doctor_creates_no_database(tmp_path: Path, has_log: bool) -> None:
     result = run({"store.sqlite.path": str(tmp_path / "kv.db")}, "doctor")
     assert result.exit_code == has_log
     assert not (tmp_path / "kv.db").exists()
+
+
+def test_the_doctor_leaves_an_empty_file_empty(tmp_path: Path) -> None:
+    """Only a node creates the tables."""
+    path = tmp_path / "kv.db"
+    path.touch()
+    assert run({"store.sqlite.path": str(path)}, "doctor").exit_code == 0
+    assert path.stat().st_size == 0
 
 
 def test_a_store_forgets_a_plugin_with_the_command_of_the_refusal(store: Settings, tmp_path: Path) -> None:

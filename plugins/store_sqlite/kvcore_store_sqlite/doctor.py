@@ -44,8 +44,7 @@ async def diagnose(settings: SqliteSettings) -> Diagnosis:
 async def _check_database(settings: SqliteSettings) -> Finding:
     subject = f"database {Path(settings.path).absolute()}"  # noqa: ASYNC240 - as below
     try:
-        # A log without its database stops a node, and `open_sqlite` says so below.
-        if not os.path.exists(settings.path) and not _has_content(f"{os.path.realpath(settings.path)}-wal"):  # noqa: ASYNC240, PTH110 - nothing else runs; `Path` may raise
+        if _is_new(settings.path):
             _check_folders(Path(settings.path))
             check_access(Path(settings.path), must_write=True)
             return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
@@ -77,6 +76,12 @@ def _check_folders(path: Path) -> None:
     target = Path(os.path.realpath(path))
     if os.path.islink(path) and not os.path.isdir(target.parent):  # noqa: PTH112, PTH114 - as above
         raise path_error(path, f"it is a link into the missing folder {target.parent}. Is its disk mounted?")
+
+
+def _is_new(path: str) -> bool:
+    """Return True if a node would create the database. A node refuses a log without its database instead."""
+    is_missing_or_empty = not os.path.exists(path) or (os.path.isfile(path) and not _has_content(path))  # noqa: PTH110, PTH113 - `Path` may raise
+    return is_missing_or_empty and not _has_content(f"{os.path.realpath(path)}-wal")
 
 
 def _has_content(path: str) -> bool:
