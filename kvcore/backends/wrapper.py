@@ -292,8 +292,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             data = edit(digest, self._decode_result(digest, stored))
             return None if data is None else self._encode_result(digest, data)
 
-        has_decoder = type(self).decode is not StoreWrapper.decode
-        return await self.inner.edit_results(position, edit_encoded if has_decoder else edit)
+        return await self.inner.edit_results(position, edit_encoded)
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         page = await require(self.inner, Capability.LISTING).scan(key_range, limit)

@@ -88,7 +88,8 @@ async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
     member = getattr(wrapper, name)
     if isinstance(vars(StoreWrapper)[name], property):
         assert member is getattr(inner, name)
-    elif name not in ("get", "apply", "transact", "scan", "log_snapshot"):  # the suite covers those with values
+    elif name not in ("get", "apply", "transact", "scan", "log_snapshot", "edit_results"):
+        # The other methods transform values, and the suite covers them.
         arguments = [object() for _ in inspect.signature(member).parameters]
         result: Any = member(*arguments)
         result = await result if inspect.isawaitable(result) else result

@@ -15,9 +15,10 @@ from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import require
 from kvcore.backends.store import Store
 from kvcore.backends.transactions import Commit, Snapshot
+from kvcore.backends.wrapper import remove_wrappers
 from kvcore.errors import RejectedByStoreError, ResponseTooLargeError
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
-from kvcore.testing.requirements import needs
+from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
 from kvcore.testing.store.fixtures import (
     StoreFixtures,
@@ -387,6 +388,30 @@ class TransactionTests(StoreFixtures):
         saved = (await read_snapshot(nodes[0], [prefix], digests)).results
         for (key, group), snapshot in zip(groups.items(), snapshots, strict=True):
             assert [snapshot.results.get(digest, key.encode()) for digest in group] == list(map(saved.get, group))
+
+    async def test_an_erasure_edits_every_saved_result(self, nodes: _Nodes, prefix: str) -> None:
+        """No edit overwrites a concurrent edit, and the results keep their expiry."""
+        if type(remove_wrappers(nodes[0])).edit_results is Store.edit_results:
+            skip_without("the method `edit_results`", "erasing values from saved results")
+
+        results = {secrets.token_bytes(16): bytes(60_000 if number < 6 else number) for number in range(40)}
+        await commit_entries(nodes[0], {}, results)
+        untouched, *edited = results
+
+        async def append(store: Store, mark: bytes) -> None:
+            def edit(digest: bytes, data: bytes) -> bytes | None:
+                return data + mark if digest in edited and mark not in data else None
+
+            position = await store.edit_results(b"", edit)
+            while position is not None:
+                position = await store.edit_results(position, edit)
+
+        await self.run_concurrently([append(nodes[0], b"a"), append(nodes[1], b"b")])
+        await purge_all(nodes[0], version_at(1))
+
+        saved = (await read_snapshot(nodes[1], [prefix], list(results))).results
+        assert saved[untouched] == results[untouched]
+        assert all(saved[digest] in (results[digest] + b"ab", results[digest] + b"ba") for digest in edited)
 
     async def test_a_purge_removes_tombstones_and_results_up_to_one_limit(self, store: Store, prefix: str) -> None:
         """The limit of a call is for all kinds of rows together."""

@@ -38,6 +38,7 @@ from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.public_grants import list_revocations
 from kvcore_store_cockroach.purge import Purger
 from kvcore_store_cockroach.reads import Reads, read_in_transaction
+from kvcore_store_cockroach.results import edit_results
 from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -94,6 +95,9 @@ class PgwireStore(Reads, Store, Status):
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await self._purger.purge(before, limit)
+
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> bytes | None:
+        return await edit_results(self._database, position, edit)
 
     async def now_ms(self) -> int:
         ((now_ms,),) = await self._database.run("now")

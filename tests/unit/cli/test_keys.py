@@ -239,7 +239,7 @@ def test_a_retry_whose_value_is_gone_succeeds(node: FakeNode) -> None:
     """After a failure, a script might apply the request again."""
     gone = {"key": "k", "version": VERSION, "value_gone": True}
     node.respond_with(value_response(b"{}"), data_response(gone, detail="stored"))
-    for command in (("merge", "k", "{}"), ("expire", "k", "60")):
+    for command in (("merge", "k", "{}"), ("expire", "k", "60"), ("increment", "k")):
         result = kvctl(*command, "--json")
         assert result.exit_code == 0, result.output
         assert json.loads(result.stdout) == gone

@@ -1177,6 +1177,13 @@ class _PurgesSavedResultsByTheClockOfTheNode(MemoryStore):
         return await super().purge(before, limit)
 
 
+@breaks("test_an_erasure_edits_every_saved_result")
+class _EditsOnlyTheFirstSavedResults(MemoryStore):
+    async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> None:
+        for digest, data in list(self._results.items())[:10]:
+            self._results[digest] = edit(digest, data) or data
+
+
 @breaks("test_saved_results_do_not_count_towards_max_bytes")
 class _LimitsTheSizeOfSavedResults(MemoryStore):
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
