@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
@@ -44,6 +45,9 @@ _MAX_PAGE_BYTES: Final = 2 << 20
 """A page of changes is smaller than a page of keys, because many watchers may get a page at the same moment."""
 _MAX_LAST_PAGE_FACTOR: Final = 4
 """A page may be this many times as large if that lets a watcher catch up with large values that keep changing."""
+_MAX_SKIPPED_PAGES: Final = 8
+_SKIP_S: Final = 0.25
+"""A round stops skipping outdated pages after this time, because the other watchers wait meanwhile."""
 _DEADLINES_PER_SNAPSHOT: Final = 3
 """A snapshot gets the time of three calls, because it reads headers, records and entries."""
 
@@ -88,7 +92,7 @@ class SharedPage(NamedTuple):
         changes: Each key at most once, in the order of the commits.
         position: Where the next page begins.
         watermarks: The end of the log, as it was known to the read.
-        is_complete: The page has left out no key that a record beyond `watermarks` has changed again.
+        deferred_keys: The keys that are left out because a later record reports them.
         oldest_at_us: The time of the first record that matched, or else of the last that was read.
         expired_keys: The keys that are reported as deleted because they have expired.
     """
@@ -96,14 +100,14 @@ class SharedPage(NamedTuple):
     changes: Sequence[ChangeEvent]
     position: Position
     watermarks: HighWatermarks
-    is_complete: bool = True
+    deferred_keys: AbstractSet[str] = frozenset()
     oldest_at_us: int | None = None
     expired_keys: Sequence[str] = ()
 
     @property
     def more(self) -> bool:
         """Whether a watcher must read on before its copy is the store at one moment."""
-        return not (self.is_complete and self.position.is_end_of(self.watermarks))
+        return bool(self.deferred_keys) or not self.position.is_end_of(self.watermarks)
 
 
 class PageReader:
@@ -179,20 +183,43 @@ class PageReader:
         with outcome_not_applied():
             current = (await read_versions(self._transact, page.expired_keys)).entries
 
-        changes = [
-            change
+        renewed_keys = {
+            change.key
             for change in page.changes
-            if change.key not in current or not _is_newer(current[change.key], change.entry.version)
-        ]
-        return page if len(changes) == len(page.changes) else page._replace(changes=changes, is_complete=False)
+            if change.key in current and _is_newer(current[change.key], change.entry.version)
+        }
+        changes = [change for change in page.changes if change.key not in renewed_keys]
+        return page._replace(changes=changes, deferred_keys=page.deferred_keys | renewed_keys)
 
     async def _read_page(
         self, request: PageRequest, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks, now_ms: int
     ) -> SharedPage | CursorExpiredError:
+        """Return the next page. Skip some pages in which all keys have changed again.
+
+        If large transactions keep rewriting the same keys, a watcher that took a round for each of them would fall
+        behind, and never get any change.
+        """
+        now_s = asyncio.get_running_loop().time
+        skip_until = now_s() + _SKIP_S
         try:
-            log_entries = list(await log.read(request.after, watermarks))
+            page = await self._read_once(request, log, get, watermarks, now_ms)
+            for _ in range(_MAX_SKIPPED_PAGES):
+                is_outdated = page.deferred_keys and not page.changes
+                if not is_outdated or page.position.is_end_of(watermarks) or now_s() > skip_until:
+                    break
+
+                skipped_keys = page.deferred_keys
+                page = await self._read_once(request._replace(after=page.position), log, get, watermarks, now_ms)
+                reported_keys = {change.key for change in page.changes}
+                page = page._replace(deferred_keys=page.deferred_keys | (skipped_keys - reported_keys))
         except CursorExpiredError as error:
             return error
+        return page
+
+    async def _read_once(
+        self, request: PageRequest, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks, now_ms: int
+    ) -> SharedPage:
+        log_entries = list(await log.read(request.after, watermarks))
         if not log_entries:
             return SharedPage([], await log.position(watermarks), watermarks)
 
@@ -209,20 +236,23 @@ class PageReader:
             position = newest[len(entries) - 1].position
 
         changes = []
+        deferred_keys = set()
         expired_keys = []
         for (key, version, _, key_position), stored in zip(newest, entries, strict=False):
             if stored is None:
                 # The row was purged. The version in the log can be too low for the deletion: a watcher may have seen
                 # the tombstone with version 8 before the purge, and then reach the record of version 5.
                 changes.append(ChangeEvent(key, Entry(max(watermarks.purge_horizon, version)), key_position))
-            elif not _is_newer(stored, version):
+            elif _is_newer(stored, version):
+                deferred_keys.add(key)
+            else:
                 entry = _as_seen_at(stored, now_ms)
                 changes.append(ChangeEvent(key, entry, key_position))
                 if entry.value is None and stored.expires_at_ms is not None:
                     expired_keys.append(key)
 
         oldest = matches[0] if matches else log_entries[-1]
-        return SharedPage(changes, position, watermarks, len(changes) == len(entries), oldest.at_us, expired_keys)
+        return SharedPage(changes, position, watermarks, deferred_keys, oldest.at_us, expired_keys)
 
     async def _read_entries(self, get: _Get, keys: Sequence[str], size_factor: int = 1) -> list[Entry | None]:
         """Return the stored entries of the first keys: as many as fit into `size_factor` pages, but at least one."""

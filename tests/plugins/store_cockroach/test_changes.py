@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -17,7 +18,7 @@ from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import PgwireStore, open_store
-from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
+from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put, query
 from tests.support.fixtures import required
 
 Execute = Callable[[str], Awaitable[None]]
@@ -38,6 +39,31 @@ async def logged_keys(store: PgwireStore) -> set[str]:
 async def findings(settings: CockroachSettings) -> list[Finding]:
     """Return the findings about the feed."""
     return [finding for finding in (await diagnose(settings)).findings if finding.subject == "change feed"]
+
+
+@postgresql_only
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_snapshot_leaves_no_transaction_open(
+    store: PgwireStore, test_db: CockroachSettings, is_cancelled: bool
+) -> None:
+    """An open transaction would keep the server from vacuuming. A deadline can cancel a snapshot at any statement."""
+
+    async def read(view):
+        if is_cancelled:
+            asyncio.current_task().cancel()
+        return await view.get(["key"])
+
+    async def has_no_transaction() -> bool:
+        statement = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND state ^@ 'idle in'"
+        return not await query(test_db, statement)
+
+    snapshot = asyncio.create_task(store.log_snapshot(read))
+    await asyncio.wait([snapshot])
+    assert snapshot.cancelled() == is_cancelled
+    await eventually(has_no_transaction)
+
+    await store.apply([put("key")])  # on the same connection, this would fail in a read-only transaction
+    assert store.pool().retries == 0
 
 
 @postgresql_only

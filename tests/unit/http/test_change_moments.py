@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvcore.model import Entry, Mutation
+from kvcore.node.changes.log import ReadLimits
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import now_ms
 from tests.unit.http.test_changes import RECENT, FeedHarness, PartitionedStore
@@ -148,6 +149,38 @@ async def test_a_watcher_that_keeps_up_gets_keys_that_change_all_the_time(
     numbers = [[int(value) for value in copy.values()] for copy in copies]
     assert len({number for number, *_ in numbers}) == 4
     assert numbers == [[number] * len(sizes) for number, *_ in numbers]
+
+
+async def test_pages_whose_keys_have_all_changed_again_are_skipped(
+    harness: FeedHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each record fills a read of the log, but the watcher catches up with one request."""
+    monkeypatch.setattr("kvcore.node.changes.log._FEED_LIMITS", ReadLimits(records=512, key_bytes=1))
+    start = await harness.current_cursor()
+    for number in range(5):
+        await harness.write("a", "b", value=b"%d" % number)
+    assert list_copies(await read_pages(harness, start, 1)) == [{"a": 4, "b": 4}]
+
+
+async def test_a_key_on_a_skipped_page_is_not_forgotten(harness: FeedHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a store without snapshots, its newer record can be beyond the end of the log that the read knows."""
+    get = harness.store.get
+
+    async def write_and_get(keys):
+        if "a" in keys:
+            await harness.write("a", value=b"2")
+        return await get(keys)
+
+    monkeypatch.setattr("kvcore.node.changes.log._FEED_LIMITS", ReadLimits(records=512, key_bytes=1))
+    monkeypatch.delattr(PartitionedStore, "log_snapshot")
+    monkeypatch.setattr(harness.store, "get", write_and_get)
+    start = await harness.current_cursor()
+    await harness.write("a")
+    await harness.write("b")
+
+    (page,) = await read_pages(harness, start, 1)
+    assert [change["key"] for change in page["data"]] == ["b"]
+    assert page["more"]
 
 
 async def test_watchers_that_catch_up_share_their_next_page(harness: FeedHarness) -> None:
