@@ -16,7 +16,7 @@ from deploy.servers.postgresql import PostgresServer
 from deploy.servers.process import wait_until
 from kvcore.backends.operations import TransactionRequest, Write
 from kvcore.client import Check, Client, Get, Increment, Put, Retries
-from kvcore.errors import UnavailableError, UnreadableValueError
+from kvcore.errors import UnavailableError, UnreadableValueError, ValueGoneError
 from kvcore.model import ZERO, Entry
 from kvcore.node.transactions.saved_results import _checksum, request_fingerprint
 from kvcore_store_encryption.settings import parse_keys
@@ -105,6 +105,21 @@ def test_no_value_is_in_the_files_of_postgresql(database: Database) -> None:
         database.execute_on(database.processes[0], statement, database=name)
     (tables,) = database.folder.rglob("base")
     assert search(tables, rewritten) == set()
+
+
+def test_an_erasure_reaches_the_encrypted_saved_results_of_a_database(database: Database) -> None:
+    """A retry is not applied again, and the retry of another key keeps its value."""
+    settings = {"store": database.url(database.create_database()), KEYS: NEW}
+    with running_node(settings) as node, Client(node.url) as client:
+        for key in ("erased", "other"):
+            client.increment(key, 7, idempotency_key=key)
+            client.delete(key)
+        client.admin.erase_history(key="erased")
+
+        with pytest.raises(ValueGoneError):
+            client.increment("erased", 7, idempotency_key="erased")
+        assert client.increment("other", 7, idempotency_key="other").json() == 7
+        assert list(client.keys()) == []
 
 
 @pytest.mark.parametrize("keys", [f"{NEW} plaintext", f"plaintext {NEW}"], ids=["other", "none"])

@@ -80,6 +80,7 @@ async def test_each_step_of_the_scrub_checks_the_layout(path: Path, layout: Layo
         assert path.read_bytes() == before
 
 
+@pytest.mark.slow
 async def test_a_repair_saves_all_keys_of_a_file_whose_pointer_maps_are_damaged(path: Path) -> None:
     """An erasure of 0.6.0 has left such files. With one more lost page, the repair still knows that no key is lost."""
     await create(path, Layout(has_pointer_maps=True))

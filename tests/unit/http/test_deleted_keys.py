@@ -223,7 +223,7 @@ async def test_no_sequence_brings_back_a_key_without_a_queue(seed: int) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, FOR_GOOD])
-@pytest.mark.parametrize("requests", range(1, 7))
+@pytest.mark.parametrize("requests", [1, 2, *(pytest.param(count, marks=pytest.mark.slow) for count in range(3, 7))])
 async def test_an_interrupted_erasure_lets_no_undo_bring_keys_back(
     api: Api, options: dict[str, str], requests: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
