@@ -133,9 +133,11 @@ class Draft(Protocol):
 
     Attributes:
         now_ms: The time of the transaction, in milliseconds since 1970.
+        purge_horizon: No tombstone that the store has purged was newer than this version.
     """
 
     now_ms: int
+    purge_horizon: Version
 
     def get(self, key: str) -> Entry | None:
         """Return the entry of a key after the writes so far, or None if the key does not exist.

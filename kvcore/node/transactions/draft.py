@@ -29,6 +29,7 @@ class TransactionDraft:
         own_writes: Gets the writes.
         build_entry: Checks a write, and gives it a version. It is also told whether the function has read the key.
         now_ms: The time of the transaction.
+        purge_horizon: The purge horizon of the store.
     """
 
     def __init__(
@@ -38,8 +39,10 @@ class TransactionDraft:
         own_writes: dict[str, Entry],
         build_entry: Callable[[Write, bool], Entry],
         now_ms: int,
+        purge_horizon: Version,
     ) -> None:
         self.now_ms = now_ms
+        self.purge_horizon = purge_horizon
         self._entries = entries
         self._value_keys = value_keys
         self._own_writes = own_writes

@@ -358,7 +358,8 @@ class Evaluation:
             return entry
 
         entries = {key: self._current.get(key) for key in pending.write_keys & pending.read_keys}
-        return TransactionDraft(entries, pending.value_keys, own_writes, build_entry, self._now_ms)
+        purge_horizon = self._snapshot.purge_horizon
+        return TransactionDraft(entries, pending.value_keys, own_writes, build_entry, self._now_ms, purge_horizon)
 
     def _check(
         self, checks: WriteChecks, pending: PendingTransaction, own_writes: Mapping[str, Entry]

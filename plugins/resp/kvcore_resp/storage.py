@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from kvcore.plugin import (
+    ZERO,
     Claim,
     Draft,
     Entry,
@@ -94,6 +95,7 @@ class ReadEntries:
 
     def __init__(self, entries: Mapping[str, Entry | None]) -> None:
         self.now_ms = now_ms()
+        self.purge_horizon = ZERO
         self._entries = entries
 
     def get(self, key: str) -> Entry | None:
@@ -118,6 +120,7 @@ class _ObservedDraft:
 
     def __init__(self, draft: Draft) -> None:
         self.now_ms = draft.now_ms
+        self.purge_horizon = draft.purge_horizon
         self.has_written = False
         self._draft = draft
 

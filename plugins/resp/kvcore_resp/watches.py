@@ -2,20 +2,22 @@
 
 A key that exists is unchanged as long as it has the same version and has not expired. A missing key may be created and
 deleted again, so that it is missing both times. But the store keeps the version of its last delete, or of its expired
-value, and that version then differs.
+value, and that version then differs. If a `WATCH` lasts so long that the store may have purged such a version,
+the key counts as changed.
 """
 
 from typing import TypeAlias
 
 import msgspec
 
-from kvcore.plugin import ZERO, Draft, Version
+from kvcore.plugin import ZERO, Draft, Version, version_ms
 
 
 class Missing(msgspec.Struct, frozen=True, gc=False):
-    """A watched key that did not exist. `version` is its `Draft.version`."""
+    """A watched key that did not exist. `version` is its `Draft.version`, and `at_ms` the time of the `WATCH`."""
 
     version: Version
+    at_ms: int
 
 
 Watched: TypeAlias = Version | Missing
@@ -24,7 +26,7 @@ Watched: TypeAlias = Version | Missing
 
 def read_state(draft: Draft, key: str) -> Watched:
     """Return what `WATCH` remembers of a key."""
-    return draft.version(key) if draft.exists(key) else Missing(draft.version(key))
+    return draft.version(key) if draft.exists(key) else Missing(draft.version(key), draft.now_ms)
 
 
 def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
@@ -36,4 +38,6 @@ def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
         return True
 
     version = draft.version(key)
-    return version not in (ZERO, watched.version)  # the store may have purged an old tombstone meanwhile
+    if version != ZERO:
+        return version != watched.version
+    return version_ms(draft.purge_horizon) >= watched.at_ms

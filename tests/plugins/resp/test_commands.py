@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import re
 import socket
+import time
 import tracemalloc
 from collections import Counter
 from datetime import UTC, datetime, timedelta
@@ -243,6 +244,16 @@ def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) 
         version = store.entries["redis/0/a"].version
         assert (version == version_stamp(version)) == is_blind
     assert "redis/0/b" not in store.entries  # `WATCH` would take a tombstone for a change
+
+
+@on_fake_store
+@pytest.mark.parametrize(("horizon_ms", "reply"), [(-60_000, []), (0, "*-1")])
+def test_a_purge_hides_no_change_from_watch(redis: Wire, store: FakeStore, horizon_ms: int, reply: object) -> None:
+    """The tombstone that the store has purged was older than the `WATCH`, or it may have been newer."""
+    redis.pipeline(("SET", "a", 1), ("DEL", "a"), ("WATCH", "a"))
+    del store.entries["redis/0/a"]
+    store.purge_horizon = version_at(time.time_ns() // 1_000_000 + horizon_ms)
+    assert redis.pipeline(("MULTI",), ("EXEC",))[-1] == reply
 
 
 def test_exec_fails_after_a_foreign_write_or_a_failed_watch(redis: Wire, http: httpx.Client) -> None:
