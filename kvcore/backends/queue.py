@@ -1,7 +1,7 @@
 """The contract of a queue."""
 
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, Literal, Protocol
 
@@ -134,8 +134,15 @@ class QueueAdministration(Protocol):
         """Return up to `limit` dead letters, oldest first. A queue may move those that were read to the end."""
         ...
 
-    async def replay(self, ids: Sequence[str]) -> int:
-        """Put dead letters back on "writes", with `restored` set. Return how many."""
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the dead letters with these ids, wherever they are. If their values are large, return only some."""
+        ...
+
+    async def move_to_end(self, reasons: Mapping[str, str]) -> None:
+        """Give dead letters new reasons, by id, and list them after all others from now on. They keep their ids.
+
+        A replay does this with the letters that stay, so that they do not hide the others.
+        """
         ...
 
     async def discard(self, ids: Sequence[str]) -> int:

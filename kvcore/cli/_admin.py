@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
@@ -26,15 +27,17 @@ from kvcore.cli._output import (
     show,
 )
 from kvcore.errors import UnavailableError
+from kvcore.system.page_size import PageSize
 
 if TYPE_CHECKING:
-    from kvcore.client import Client, DeadLetter, SkippedLetter
+    from kvcore.client import Client, DeadLetter, ReplayResult, SkippedLetter
 
 _MAX_DEAD_LETTERS: Final = 1000
 _SKIP_REASONS: Final = {
     "deleted": "the key was deleted since",
     "too-old": "it is older than the deletes that the store remembers",
 }
+_EXPLANATIONS: Final = {"superseded": "the key has a newer write", "expired": "its TTL has ended"}
 
 cache = typer.Typer(name="cache", help="Show or clear the cache.", no_args_is_help=True, rich_markup_mode=None)
 queue = typer.Typer(name="queue", help="Show the queue.", no_args_is_help=True, rich_markup_mode=None)
@@ -235,33 +238,56 @@ def replay(
     """Write dead letters again.
 
     Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
-    newer values. If the store rejects the write again, it is a dead letter again.
+    newer values. The command names each write that is not stored, because it is superseded, has expired, or stays a
+    dead letter.
 
-    A write is skipped if its key was deleted since, or if the store cannot tell any more. It stays a dead letter, and
-    the exit code is 4.
+    A write stays if it is refused again, and the exit code is then 1. It also stays, as skipped, if its key was deleted
+    since, or if the store cannot tell any more. The exit code for that is 4.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b
     kvctl dead-letters replay --all
     """
     _require_ids_or_all(ids, select_all=select_all)
+    results: list[ReplayResult] = []
+    skipped: list[SkippedLetter] = []
     with connection.open() as client:
-        skipped: list[SkippedLetter] = []
-        count = _settle(client, partial(client.admin.replay, force=force, on_skip=skipped.append), "replayed", ids)
+        action = partial(client.admin.replay, force=force, on_skip=skipped.append, on_result=results.append)
+        try:
+            count = _settle(client, action, "replayed", ids)
+        except BaseException:  # also Ctrl-C; raised again, after the results that a second run would not find
+            for line in _describe_unstored(results, skipped):
+                print_message(line)
+            raise
 
-    if not skipped:
-        show({"replayed": count}, f"replayed {count}", as_json=as_json)
-    else:
-        lines = [f"skipped {item.id} {format_key(item.key)}: {_SKIP_REASONS[item.reason]}" for item in skipped]
-        lines.append(f"replayed {count}, skipped {len(skipped)}")
-        show({"replayed": count, "skipped": skipped}, "\n".join(lines), as_json=as_json)
+    counts = Counter[str](item.result for item in results)
+    details = ", ".join(f"{counts[name]} {name}" for name in ("stored", *_EXPLANATIONS) if counts[name])
+    summary = f"replayed {count}" + (f" ({details})" if counts.keys() & _EXPLANATIONS.keys() else "")
+    summary += f", refused {counts['refused']}" if counts["refused"] else ""
+    summary += f", skipped {len(skipped)}" if skipped else ""
+    members = {"replayed": count, "results": results} | ({"skipped": skipped} if skipped else {})
+    show(members, "\n".join([*_describe_unstored(results, skipped), summary]), as_json=as_json)
+
+    if skipped:
         print_message("the skipped writes are still dead letters: discard them, or replay them with --force")
-        if select_all:
-            print_message("repeat this command afterwards, because skipped writes can hide newer dead letters")
+    if counts["refused"]:
+        print_message("the refused writes are still dead letters: correct the cause and replay them, or discard them")
+        raise typer.Exit(ExitCode.FAILED)
 
     _exit_if_missing(ids, count + len(skipped))
     if skipped:
         raise typer.Exit(ExitCode.CONDITION_FAILED)
+
+
+def _describe_unstored(results: Sequence[ReplayResult], skipped: Sequence[SkippedLetter]) -> list[str]:
+    """Return a line for each dead letter that a replay has not stored."""
+    rows: list[tuple[str, str, str, str]] = [
+        (item.result, item.id, item.key, _EXPLANATIONS.get(item.result, item.reason))
+        for item in results
+        if item.result not in ("stored", "skipped")
+    ]
+    rows += [("skipped", item.id, item.key, _SKIP_REASONS[item.reason]) for item in skipped]
+    return [escape_line(f"{result} {id_} {format_key(key)}: {_one_line(reason)}") for result, id_, key, reason in rows]
 
 
 @dead_letters.command()
@@ -314,17 +340,24 @@ def _exit_if_missing(ids: list[str] | None, found: int) -> None:
 def _all_ids(client: Client) -> Iterator[Sequence[str]]:
     """Yield the ids of all dead letters in pages. The caller must replay or discard a page before it takes the next.
 
-    If the store rejects a replayed write again, its new dead letter is skipped, because the loop would never end.
+    A dead letter that stays after a replay moves to the end of the queue, so a page of letters that were yielded before
+    usually means that there are no others. But after a worker's crash, the queue can have a whole page twice. So such a
+    page ends the loop only once as many letters were yielded as the queue had at first.
     """
+    remaining = client.admin.queue().dead_letters or 0
+    # A refused write costs several calls to the store, so a full page would time out if the store is far away.
+    page_size = PageSize(start=50, minimum=10, maximum=_MAX_DEAD_LETTERS, target_s=10)
     seen: set[tuple[str, str]] = set()
     while True:
-        page = client.admin.dead_letters(_MAX_DEAD_LETTERS)
-        letters = [letter for letter in page if (letter.key, letter.version) not in seen]
+        page = client.admin.dead_letters(page_size.limit)
+        letters = [letter for letter in page if (letter.key, letter.version) not in seen] or page[: max(0, remaining)]
         if not letters:
             return
 
         seen.update((letter.key, letter.version) for letter in letters)
-        yield [letter.id for letter in letters]
+        remaining -= len(letters)
+        with page_size.measure(len(letters)):
+            yield [letter.id for letter in letters]
 
 
 def _format_dead_letter(letter: DeadLetter) -> str:

@@ -38,6 +38,7 @@ from kvcore.wire.admin import (
     Plugin,
     Plugins,
     QueueStats,
+    ReplayResult,
     Setting,
     SkippedLetter,
 )
@@ -105,6 +106,7 @@ __all__ = (
     "ProcessMetrics",
     "Put",
     "QueueStats",
+    "ReplayResult",
     "RestoreOutcome",
     "Result",
     "Retries",

@@ -26,7 +26,7 @@ from kvcore.client._tracker import Tracker
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
-from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting, SkippedLetter
+from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, ReplayResult, Setting, SkippedLetter
 from kvcore.wire.cluster import Cluster
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
@@ -171,6 +171,8 @@ class AdminOperations:
     def dead_letters(self, limit: int = 100) -> Steps[list[DeadLetter]]:
         """Return up to `limit` (1 to 1000) dead letters without their values, oldest first.
 
+        A dead letter that a replay has refused or skipped moves to the end.
+
         Raises:
             UnsupportedError: the queue does not keep dead letters.
         """
@@ -192,27 +194,37 @@ class AdminOperations:
         )
 
     def replay(
-        self, ids: Iterable[str], *, force: bool = False, on_skip: Callable[[SkippedLetter], object] | None = None
+        self,
+        ids: Iterable[str],
+        *,
+        force: bool = False,
+        on_skip: Callable[[SkippedLetter], object] | None = None,
+        on_result: Callable[[ReplayResult], object] | None = None,
     ) -> Steps[int]:
-        """Write dead letters again, and return how many were replayed.
+        """Write dead letters again, and return how many are no longer dead letters.
 
-        Without `force`, a write that could bring back a deleted key stays a dead letter, and is passed to `on_skip`.
+        `on_result` gets the result of each dead letter that exists. A write that is refused again stays a dead letter.
+        Without `force`, so does a write that could bring back a deleted key, which is also passed to `on_skip`.
 
-        A write that the store rejects again becomes a dead letter again. If a response is lost, the client retries the
-        request, and the dead letters that were replayed the first time are not counted.
+        If a response is lost, the client retries the request, and the dead letters that were removed the first time are
+        neither counted nor reported.
         """
-        options = {"force": True} if force else {}
-        results = yield from self._settle("replay", ids, Data[wire.Replayed], **options)
-        if on_skip is not None:
-            for result in results:
-                for letter in result.skipped:
+
+        def report(replayed: wire.Replayed) -> int:
+            if on_skip is not None:
+                for letter in replayed.skipped:
                     on_skip(letter)
-        return sum(result.replayed for result in results)
+            if on_result is not None:
+                for result in replayed.results:
+                    on_result(result)
+            return replayed.replayed
+
+        options = {"force": True} if force else {}
+        return self._settle("replay", ids, Data[wire.Replayed], report, **options)
 
     def discard(self, ids: Iterable[str]) -> Steps[int]:
         """Delete dead letters, and return how many existed. They are counted as in `replay`."""
-        results = yield from self._settle("discard", ids, Data[wire.Discarded])
-        return sum(result.discarded for result in results)
+        return self._settle("discard", ids, Data[wire.Discarded], lambda result: result.discarded)
 
     def purge(self, progress: Callable[[int], object] | None = None) -> Steps[int]:
         """Remove expired values and old tombstones from the store, and return their number.
@@ -310,15 +322,17 @@ class AdminOperations:
         """
         return self._retrier.run(_build_post(path, body, json_parser(type_)))
 
-    def _settle(self, action: str, ids: Iterable[str], type_: type[Data[T]], **options: bool) -> Steps[list[T]]:
-        """Replay or discard dead letters, in as many requests as needed. Return the result of each request."""
+    def _settle(
+        self, action: str, ids: Iterable[str], type_: type[Data[T]], count: Callable[[T], int], **options: bool
+    ) -> Steps[int]:
+        """Replay or discard dead letters, in as many requests as needed. Add up the `count` of each response."""
         remaining = (to_str("id", letter_id) for letter_id in ids)
-        results: list[T] = []
+        counts: list[int] = []
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
             call = _build_post(f"/dead-letters/{action}", {"ids": chunk, **options}, json_parser(type_))
-            response = yield from self._retrier.run_part(call, is_first=not results)
-            results.append(response.data)
-        return results
+            response = yield from self._retrier.run_part(call, is_first=not counts)
+            counts.append(count(response.data))
+        return sum(counts)
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
         call = Call(method="GET", target=f"/admin{path}", parse=json_parser(type_), wait_s=_SLOW_OPERATION_TIMEOUT_S)

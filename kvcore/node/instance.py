@@ -163,7 +163,7 @@ class Node(Instance):
         self.service = service
         self.plugin_service = CheckedService(service)
         self.feed = feed
-        self.administration = Administration(self.tiers, self.metrics, checks)
+        self.administration = Administration(self.tiers, self.metrics)
         self.retention = Retention(
             self.settings, tiers=self.tiers, metrics=self.metrics, tuning=components.tuning, now_ms=self.clock.now_ms
         )

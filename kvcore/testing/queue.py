@@ -444,22 +444,27 @@ class QueueConformance(BackendConformance):
         ]
 
     @needs(Capability.ADMINISTRATION)
-    async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
-        """Replayed dead letters move back to the channel "writes", as restored mutations. Unknown ids are ignored."""
+    async def test_finds_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
+        """Dead letters are found by their ids, each once, and stay. Unknown ids are ignored."""
         dead_letter_queue = require(queue, Capability.ADMINISTRATION)
-
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
         letters = await dead_letter_queue.dead_letters(10)
 
-        assert await dead_letter_queue.replay([letters[0].id, letters[2].id, "no-such-letter"]) == 2
-        received = await self._drain(queue, 2)
-        assert _sorted(message.mutation for message in received) == _sorted(
-            msgspec.structs.replace(letters[n].mutation, restored=True) for n in (0, 2)
-        )
-        assert [letter.id for letter in await dead_letter_queue.dead_letters(10)] == [letters[1].id]
+        ids = [letters[2].id, "no-such-letter", letters[2].id]
+        assert list(await dead_letter_queue.find_dead_letters(ids)) == [letters[2]]
+        assert not await dead_letter_queue.find_dead_letters([])
+        assert len(await dead_letter_queue.dead_letters(10)) == 3
 
-        assert await dead_letter_queue.replay([letters[0].id]) == 0
-        assert await dead_letter_queue.replay([]) == 0
+    @needs(Capability.ADMINISTRATION)
+    async def test_moves_dead_letters_to_the_end_if_declared(self, queue: Queue, prefix: str) -> None:
+        """A dead letter that has moved keeps its id and its mutation, and has the new reason."""
+        dead_letter_queue = require(queue, Capability.ADMINISTRATION)
+        await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
+        first, *others = await dead_letter_queue.dead_letters(10)
+
+        await dead_letter_queue.move_to_end({first.id: "a new reason", "no-such-letter": "none"})
+        moved = msgspec.structs.replace(first, reason="a new reason")
+        assert list(await dead_letter_queue.dead_letters(10)) == [*others, moved]
         await self._assert_empty(queue)
 
     @needs(Capability.ADMINISTRATION)

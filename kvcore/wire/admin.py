@@ -181,11 +181,31 @@ class SkippedLetter(msgspec.Struct, frozen=True):
     ]
 
 
+class ReplayResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a replay has done with a dead letter.
+
+    `stored`: the store has the write. `superseded`: the key has a newer write, which stays. `expired`: the TTL of the
+    write has ended, so the key no longer exists. These letters are removed. A letter stays if it is `refused` again,
+    by the store, a limit or a plugin, or if it is `skipped`. `reason` then has the error, or the reason for the skip.
+    """
+
+    id: str
+    key: str
+    result: Literal["stored", "superseded", "expired", "refused", "skipped"]
+    reason: str = ""
+
+    @property
+    def stays(self) -> bool:
+        """Whether the write is still a dead letter."""
+        return self.result in ("refused", "skipped")
+
+
 class Replayed(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How many dead letters were replayed, and which were skipped, if any."""
+    """How many dead letters were replayed and removed, which were skipped, and the result of each that was found."""
 
     replayed: int
     skipped: list[SkippedLetter] = []
+    results: list[ReplayResult] = []
 
 
 class Discarded(msgspec.Struct, frozen=True):

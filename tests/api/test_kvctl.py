@@ -178,12 +178,22 @@ def test_dead_letters_are_shown_replayed_and_discarded(dead_letter_node: PoisonN
 
 
 def test_all_dead_letters_are_replayed_once(dead_letter_node: PoisonNode) -> None:
-    """Writes that are rejected again come back as dead letters, and the command still ends."""
+    """Writes that are rejected again are named and stay, and the command still ends."""
+    url = ("--url", dead_letter_node.url)
     dead_letter_node.reason.write_text("still not")
     try:
-        assert kvctl_json("dead-letters", "replay", "--all", "--url", dead_letter_node.url) == {"replayed": 3}
+        result = kvctl("dead-letters", "replay", "--all", *url)
     finally:
         dead_letter_node.reason.unlink()
+
+    assert result.exit_code == 1
+    assert result.stdout.endswith(" c: the store refuses this entry: still not\nreplayed 0, refused 3\n")
+
+    with Client(dead_letter_node.url) as client:
+        client.put("c", "newer", ack="stored")
+    result = kvctl("dead-letters", "replay", "--all", *url)
+    assert result.exit_code == 0
+    assert result.stdout.endswith(" c: the key has a newer write\nreplayed 3 (2 stored, 1 superseded)\n")
 
 
 def test_doctor_finds_what_is_wrong(dead_letter_node: PoisonNode, embedded: NodeProcess) -> None:

@@ -41,7 +41,6 @@ def test_a_replay_brings_back_a_deleted_key_only_with_force(queue_node: PoisonNo
         client.delete_prefix(f"{key}/")
         result = kvctl("dead-letters", "replay", "--all", *url)
         assert (result.exit_code, result.stderr.count("--force")) == (4, 1)
-        assert "hide newer dead letters" in result.stderr
         assert result.stdout.endswith("/a: the key was deleted since\nreplayed 0, skipped 1\n")
         assert client.get(f"{key}/a", from_store=True) is None
 

@@ -69,6 +69,40 @@ def test_a_replay_brings_back_a_deleted_key_only_on_request(
     expect(console.page.get_by_role("rowheader")).to_have_count(0)
 
 
+def test_a_replay_names_the_letters_that_it_has_not_stored(
+    open_console: ConsoleFactory, letters_node: PoisonNode
+) -> None:
+    """A letter that is refused again stays, with its new reason. A superseded letter is gone."""
+    console = open_console(letters_node.url, "dead-letters")
+    letters_node.reason.write_text("still not")
+    console.button("Replay").first.click()
+    expect(console.alert).to_contain_text("1 dead letter was refused again.")
+    expect(console.alert.get_by_role("listitem")).to_have_text([f"{KEYS[0]}: the store refuses this entry: still not"])
+    expect(console.page.get_by_role("row").filter(has_text="still not")).to_have_count(1)
+    expect(console.result).to_have_text("")
+
+    letters_node.reason.unlink()
+    with Client(letters_node.url) as client:
+        client.put(KEYS[1], "newer", ack="stored")
+    console.page.get_by_label("Select all").check()
+    console.press("Replay selected")
+    expect(console.result).to_have_text(
+        f"Replayed 3 dead letters. Not stored, because superseded by a newer write: {KEYS[1]}."
+    )
+    expect(console.page.get_by_role("rowheader")).to_have_count(0)
+
+
+def test_a_discard_waits_for_a_running_replay(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The user has confirmed it, so it must not be dropped."""
+    console = open_console(letters_node.url, "dead-letters")
+    with console.delay_responses("/admin/dead-letters/replay"):
+        console.button("Replay").first.click()
+        console.button("Discard").nth(1).click()
+        console.confirm("Discard")
+    expect(console.page.get_by_role("rowheader")).to_have_text(KEYS[2:])
+    expect(console.result).to_have_text("Discarded 1 dead letter.")
+
+
 def test_a_discard_names_the_key_and_keeps_the_order(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
     """RabbitMQ moves the letters that were read to the end of its queue."""
 
@@ -83,6 +117,20 @@ def test_a_discard_names_the_key_and_keeps_the_order(open_console: ConsoleFactor
     expect(console.dialog("Discard").get_by_role("listitem")).to_have_text([KEYS[1]])
     console.confirm("Discard")
     expect(console.page.get_by_role("rowheader")).to_have_text([KEYS[0], KEYS[2]])
+
+
+def test_a_phone_shows_that_a_letter_is_a_delete(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """Its replay would remove the key."""
+
+    def turn_into_delete(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"][0]["op"] = "delete"
+        route.fulfill(json=document)
+
+    console = open_console(letters_node.url, "dead-letters", **PHONE)
+    console.page.route("**/admin/dead-letters?*", turn_into_delete)
+    console.press("Reload")
+    expect(console.page.get_by_role("cell", name="delete", exact=True)).to_be_visible()
 
 
 @pytest.mark.parametrize("width", [320, 390, 768])

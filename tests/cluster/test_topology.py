@@ -31,8 +31,10 @@ from kvcore.node.tiers.bisection import PROBE
 from kvcore.registry import load_plugins
 from kvcore.testing.samples import make_key_of_size
 from kvcore.testing.waiting import eventually
+from kvcore_queue_rabbitmq.publisher import pack
 from kvcore_store_cockroach.store import PgwireStore
 from tests.support.fixtures import require_tool
+from tests.support.kvctl import kvctl
 from tests.support.topology import Topology
 
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
@@ -295,8 +297,34 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
             others = [mutation for mutation in batch if mutation is not poison]
             assert all(client.get(other.key, min_version=other.version, wait_s=10) is not None for other in others)
             assert client.get(poison.key) is None
-            assert await letters.replay([letter.id]) == 1
+            assert client.admin.replay([letter.id]) == 1
             assert client.get(poison.key, min_version=poison.version, wait_s=10) is not None
+
+
+async def test_a_replay_of_all_reaches_the_letters_behind_those_that_stay(topology: Topology, key: str) -> None:
+    """The database still refuses more than a thousand. The queue has the first letters twice, as after a crash."""
+    clock = HybridClock(max_ahead_ms=1000)
+    keys = [*(f"{key}/bad/{number}" for number in range(1100)), f"{key}/good"]
+    letters = [(name, pack([Mutation(name, Entry(clock.stamp(), b"1"))]), "for a test") for name in keys]
+    url = ("--url", topology.urls[0])
+    async with topology.queue() as queue, _database(topology) as database:
+        for part in (letters[:200], letters):
+            await queue.session.publisher.dead_letter(part)
+        await database.execute(f"ALTER TABLE kvcore_entries ADD CONSTRAINT no_bad CHECK (key NOT LIKE '{key}/bad/%')")
+        try:
+            result = await asyncio.to_thread(kvctl, "dead-letters", "replay", "--all", *url)
+        finally:
+            await database.execute("ALTER TABLE kvcore_entries DROP CONSTRAINT no_bad")
+
+    assert result.exit_code == 1, result.stderr
+    *lines, summary = result.stdout.splitlines()
+    assert summary == "replayed 1, refused 1100"
+    assert all("no_bad" in line for line in lines)
+    with Client(topology.urls[0]) as client:
+        assert [item.key for item in client.keys(key)] == [f"{key}/good"]
+        assert kvctl("dead-letters", "replay", "--all", *url).stdout == "replayed 1100\n"
+        assert len(list(client.keys(key))) == len(keys)
+        assert client.admin.dead_letters() == []
 
 
 @asynccontextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 
@@ -270,8 +270,11 @@ class FakeQueue(Queue, QueueAdministration):
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return []
 
-    async def replay(self, ids: Sequence[str]) -> int:
-        return 0
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        return []
+
+    async def move_to_end(self, reasons: Mapping[str, str]) -> None:
+        pass
 
     async def discard(self, ids: Sequence[str]) -> int:
         return 0

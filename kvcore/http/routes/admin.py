@@ -4,7 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, get_args
 
 import msgspec
@@ -210,15 +210,13 @@ class DeadLetterController(AdminController):
     async def replay_dead_letters(
         self, data: wire.ReplayRequest, administration: Administration, service: KeyValueService, grant: Grant
     ) -> Data[wire.Replayed]:
-        """Write dead letters again.
+        """Write dead letters again, and report the result of each.
 
         They do not replace newer writes. Without `force`, a dead letter that could bring back a deleted key is skipped.
+        A dead letter that is skipped or refused again stays, and moves to the end of the list.
         """
-        restore = partial(service.restore, caller=grant.name)
         with audit_log(grant, "replay dead letters") as audit:
-            result = await administration.replay(
-                data.ids, restore, service.backlog, caller=grant.name, force=data.force
-            )
+            result = await administration.replay(data.ids, service, caller=grant.name, force=data.force)
             audit.result = f"{result.replayed} of {len(data.ids)}"
         return Data(result)
 

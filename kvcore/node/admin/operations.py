@@ -3,26 +3,22 @@
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvcore.backends.cache import Cache, CacheStats
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import Kind
-from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.queue import DeadLetter, Queue, QueueAdministration, QueueStats
 from kvcore.backends.store import Store
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied, outcome_unknown_if
 from kvcore.node.admin.cache_stats import CacheStatistics
-from kvcore.node.admin.replay import Restore, filter_puts, find_deleted, store_puts
+from kvcore.node.admin.replay import Replay, Restorer
 from kvcore.node.admin.scrub import scrub
-from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.backlog import Backlog
-from kvcore.node.writes.checks import WriteChecks
-from kvcore.wire.admin import MAX_DEAD_LETTERS, Replayed
+from kvcore.wire.admin import Replayed, SkippedLetter, SkipReason
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
@@ -34,8 +30,7 @@ _PROBE_TIMEOUT_S: Final = 5.0
 class Administration:
     """Operations on the tiers of a running node."""
 
-    def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics, checks: WriteChecks | None = None) -> None:
-        self._checks = checks
+    def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics) -> None:
         tiers = {kind: tier.without_breaker() for kind, tier in tiers.items()}
         self._store: Tier[Store] = tiers["store"]
         self._queue: Tier[Queue] | None = tiers.get("queue")
@@ -129,54 +124,61 @@ class Administration:
             return (await self._letters.fresh())[:limit]
 
     async def dead_letter(self, id: str) -> DeadLetter | None:  # noqa: A002 - matches DeadLetter.id
-        """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
-        return next((letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id == id), None)
+        """Return a dead letter, or None if it does not exist. Raises the errors of `dead_letters`."""
+        return next(iter(await self._find_dead_letters([id])), None)
 
-    async def replay(
-        self, ids: Sequence[str], restore: Restore, backlog: Backlog, *, caller: str = "", force: bool = False
-    ) -> Replayed:
-        """Write those of the first `MAX_DEAD_LETTERS` dead letters again that have one of the ids.
+    async def replay(self, ids: Sequence[str], service: Restorer, *, caller: str = "", force: bool = False) -> Replayed:
+        """Write dead letters again, and remove them. Those that are refused or skipped move to the end of the queue.
 
         Without `force`, skip the dead letters that could bring back a deleted key.
 
         Raises:
-            RefusedByPluginError: a plugin refuses one of the dead letters. Nothing was replayed.
             UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
             UnavailableError: the queue or the store does not respond. Retrying is safe.
         """
         queue, backend = self._require_administration()
-        wanted = set(ids)
-        letters = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
+        replay = Replay(self._store, service, caller=caller, force=force)
+        reasons: dict[str, str] = {}  # of the letters that stay
+        remaining = list(dict.fromkeys(ids))
+        while remaining:  # a queue returns only some of the letters if they are large
+            with outcome_unknown_if(bool(replay.results)):
+                letters = await self._find_dead_letters(remaining)
+            if not letters:
+                break
 
-        skipped = [] if force else await find_deleted(self._store, backlog, filter_puts(letters))
-        skipped_ids = {letter.id for letter in skipped}
-        letters = [letter for letter in letters if letter.id not in skipped_ids]
-        self._check_letters(letters, caller)
+            await replay.write(letters)
+            for letter in letters:
+                result = replay.results[letter.id]
+                if result.stays:
+                    reasons[letter.id] = result.reason if result.result == "refused" else letter.reason
+            remaining = [letter_id for letter_id in remaining if letter_id not in replay.results]
 
-        stored = await store_puts(restore, letters)
-        # The queue gets the deletes, the older puts of a key, and the refused puts, which become dead letters again.
-        others = sorted({letter.id for letter in letters}.difference(stored))
-        with outcome_unknown_if(bool(stored)):
-            count = await self.discard(stored) if stored else 0
-            if others:
-                count += await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(others)
-        return Replayed(count, skipped)
+        # The letters leave the queue last, so that a request which is repeated after an outage reports them all.
+        results = [replay.results[letter_id] for letter_id in dict.fromkeys(ids) if letter_id in replay.results]
+        finished = [result.id for result in results if not result.stays]
+        with outcome_unknown_if(bool(finished)):
+            if reasons:
+                await queue.guarded("move", backend.move_to_end, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(reasons)
+            if finished:
+                await self.discard(finished)
 
-    def _check_letters(self, letters: Sequence[DeadLetter], caller: str) -> None:
-        """Raise `RefusedByPluginError`. These writes have passed the checks once, but the rules may have changed."""
-        if self._checks is None:
-            return
-
-        for letter in letters:
-            write = ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now_ms())
-            refusal = self._checks.find_refusal(write)
-            if refusal:
-                raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
+        skipped = [
+            SkippedLetter(result.id, result.key, cast("SkipReason", result.reason))
+            for result in results
+            if result.result == "skipped"
+        ]
+        return Replayed(len(finished), skipped, results)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many were found. Raises the errors of `replay`."""
         queue, backend = self._require_administration()
         return await queue.guarded("discard", backend.discard, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
+
+    async def _find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        queue, backend = self._require_administration()
+        find = queue.guarded("dead-letters", backend.find_dead_letters, deadline_s=_SLOW_OPERATION_TIMEOUT_S)
+        with outcome_not_applied():
+            return await find(ids)
 
     async def _list_dead_letters(self) -> Sequence[DeadLetter]:
         limit, self._letters_wanted = self._letters_wanted, 0

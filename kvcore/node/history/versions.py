@@ -6,7 +6,7 @@ from functools import partial
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
-from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError
+from kvcore.errors import KvcoreError, NotInHistoryError, RejectedByStoreError, ResponseTooLargeError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
 from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
 from kvcore.node.commits.history_rows import VersionRecord, list_name, read_records, value_row_name, version_rows
@@ -114,8 +114,8 @@ class Versions:
 
 
 async def _split_page(failure: FailedCall[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Resend:
-    """Let `bisect` use several commits if the replaced values are too large to read together, or after damage."""
-    if isinstance(failure.error, ResponseTooLargeError) and len(failure.items) > 1:
+    """Let `bisect` use several commits if the replaced values are too large together, or after a refusal or damage."""
+    if isinstance(failure.error, ResponseTooLargeError | RejectedByStoreError) and len(failure.items) > 1:
         return Resend.IN_HALVES
     return await split_on_damage(failure)
 

@@ -28,7 +28,7 @@ asked.
 * A Redis command, or another write to a `Draft`: `_build_draft` in `transactions.evaluation`, with `check_write`. The
   port first calls `Gateway.check_entry`.
 * An import that keeps versions: `WritePath.restore`, with `EntryValidator`.
-* A replay of dead letters: `replay` in `admin.operations`, as for an import. A worker tries those that were refused.
+* A replay of dead letters: `Replay` in `admin.replay`, as for an import.
 * A deletion by prefix and an undo: `PrefixOperations.delete` and `_find_refusals`, with `EntryValidator`.
 * The dry run of an import: `DryRunWriter` in `kvctl`, with `EntryValidator`. It asks no plugins.
 """

@@ -2,9 +2,9 @@
 
 The exception is what plugins keep for themselves under `kvcore/`, such as cursors. That is not the user's data.
 
-Unconditional writes and imports are checked in `kvcore.node.writes.unconditional`. Patches, conditional writes and
-transactions are checked while they are evaluated, because only then is the new value known. A deletion by prefix, an
-undo and a replay of dead letters call the checks themselves, before they take locks.
+Unconditional writes, imports and replays are checked in `kvcore.node.writes.unconditional`. Patches, conditional writes
+and transactions are checked while they are evaluated, because only then is the new value known. A deletion by prefix
+and an undo call the checks themselves, before they take locks.
 """
 
 import logging

@@ -249,7 +249,7 @@ class WritePath:
                 results[key] = error
                 continue
 
-            if not entry.is_live(now_ms):
+            if entry.value is not None and not entry.is_live(now_ms):
                 results[key] = RestoreStatus(entry.version, "expired")
                 continue
 

@@ -138,9 +138,9 @@ class EntryValidator:
         """
         if not is_version(entry.version):
             raise RequestError(f"{entry.version!r} is not a version")
-        if entry.value is None or entry.version <= ZERO:
-            raise RequestError("a restored entry must have a value and a version")
-        self.check_value(entry.value)
+        if entry.version <= ZERO:
+            raise RequestError("a restored entry must have a version")
+        self.check_value(entry.value or b"")
 
         # The version of a conditional write has two timestamps. Neither may be in the future.
         latest_ms = max(version_ms(entry.version), version_ms(version_base(entry.version)))

@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Annotated, ClassVar, get_args
 
@@ -82,12 +82,12 @@ class MemoryQueue(Queue, QueueAdministration):
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return list(itertools.islice(self._dead_letters.values(), limit))
 
-    async def replay(self, ids: Sequence[str]) -> int:
-        letters = self._pop_dead_letters(ids)
-        self._channels["writes"].put(
-            [PendingMessage(msgspec.structs.replace(letter.mutation, restored=True)) for letter in letters]
-        )
-        return len(letters)
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        return [self._dead_letters[letter_id] for letter_id in dict.fromkeys(ids) if letter_id in self._dead_letters]
+
+    async def move_to_end(self, reasons: Mapping[str, str]) -> None:
+        for letter in self._pop_dead_letters(list(reasons)):
+            self._dead_letters[letter.id] = msgspec.structs.replace(letter, reason=reasons[letter.id])
 
     async def discard(self, ids: Sequence[str]) -> int:
         return len(self._pop_dead_letters(ids))

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
 from aio_pika.abc import AbstractIncomingMessage
 from msgspec import DecodeError
-from msgspec.structs import replace
 
 from kvcore.plugin import ZERO, DeadLetter, Entry, Mutation, UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection, in_background
@@ -28,6 +27,9 @@ class DeadLetterQueue:
 
     AMQP cannot look at messages without taking them from the queue. So each operation takes messages, and at its end
     returns those that it has not removed. While one node holds them, another node sees fewer dead letters.
+
+    RabbitMQ puts the returned messages before those that nobody has read, but in the order of their return. So a
+    position in the queue does not identify a letter, and only a letter that is published again gets to the end.
     """
 
     def __init__(self, connection: RabbitConnection, publisher: Publisher, settings: RabbitSettings) -> None:
@@ -36,22 +38,25 @@ class DeadLetterQueue:
         self._settings = settings
         self._lock = asyncio.Lock()
 
-    async def letters(self, limit: int) -> Sequence[DeadLetter]:
-        """Return up to `limit` dead letters, or fewer if their values are large."""
+    async def letters(self, limit: int, *, ids: Container[str] | None = None) -> Sequence[DeadLetter]:
+        """Return up to `limit` dead letters, or fewer if their values are large. With `ids`, leave out all others."""
         letters_by_id: dict[str, DeadLetter] = {}
         size_bytes = 0
         async with self._messages() as messages:
-            async for message in messages:
-                for letter in _parse_dead_letters(message):
-                    letters_by_id.setdefault(letter.id, letter)
-                size_bytes += len(message.body)
-                if len(letters_by_id) >= limit or size_bytes >= _MAX_LISTED_BYTES:
+            while len(letters_by_id) < limit and size_bytes < _MAX_LISTED_BYTES:
+                message = await anext(messages, None)
+                if message is None:
                     break
+
+                matches = [letter for letter in _parse_dead_letters(message) if ids is None or letter.id in ids]
+                for letter in matches:
+                    letters_by_id.setdefault(letter.id, letter)
+                size_bytes += len(message.body) if matches else 0
 
         return list(letters_by_id.values())[:limit]
 
-    async def remove(self, ids: Sequence[str], *, replay: bool) -> int:
-        """Remove dead letters, and publish their mutations again if `replay` is set. Return how many were found."""
+    async def remove(self, ids: Sequence[str], *, new_reasons: Mapping[str, str] = {}) -> int:
+        """Remove dead letters, and return how many were found. Add those in `new_reasons` again, at the end."""
         requested_ids = set(ids)
         removed_ids = set[str]()
 
@@ -59,19 +64,22 @@ class DeadLetterQueue:
             async with self._messages() as messages:
                 while removed_ids != requested_ids and (message := await anext(messages, None)):
                     letters = _parse_dead_letters(message)
-                    matches = [letter for letter in letters if letter.id in requested_ids]
-                    if not matches or (replay and _is_unreadable(matches[0])):
+                    matches = {letter.id for letter in letters} & requested_ids
+                    # If an id is missing, the search reaches the letters that it has added. They must not move again.
+                    if not matches or (new_reasons and matches <= removed_ids):
                         continue
+                    removed_ids |= matches
 
-                    if replay:
-                        mutations = [replace(letter.mutation, restored=True) for letter in matches]
-                        await self._publisher.publish(self._settings.queue("writes"), mutations)
-                    removed_ids |= {letter.id for letter in matches}
-
-                    # A message can only be removed as a whole, so publish its other dead letters again first.
-                    others = [letter for letter in letters if letter.id not in requested_ids]
+                    # A message can only be removed as a whole, so first publish the dead letters that stay. A single
+                    # letter keeps its body, because that body may be unreadable.
                     await self._publisher.dead_letter(
-                        [(letter.id, pack([letter.mutation]), letter.reason) for letter in others]
+                        (
+                            letter.id,
+                            message.body if len(letters) == 1 else pack([letter.mutation]),
+                            new_reasons.get(letter.id, letter.reason),
+                        )
+                        for letter in letters
+                        if letter.id not in requested_ids or letter.id in new_reasons
                     )
                     with translate_errors("unknown"):
                         await message.ack()
@@ -109,10 +117,6 @@ class DeadLetterQueue:
                     done, _ = await asyncio.wait({in_background(requeue())}, timeout=_REQUEUE_TIMEOUT_S)
                     if not done:
                         self._connection.abort("dead letters could not be returned to their queue")
-
-
-def _is_unreadable(letter: DeadLetter) -> bool:
-    return letter.mutation.version == ZERO
 
 
 def _parse_dead_letters(message: AbstractIncomingMessage) -> list[DeadLetter]:

@@ -7,7 +7,7 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import ClassVar, Final, NamedTuple, TypeVar, get_args
@@ -307,11 +307,14 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.session.dead_letters.letters(limit)
 
-    async def replay(self, ids: Sequence[str]) -> int:
-        return await self.session.dead_letters.remove(ids, replay=True)
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        return await self.session.dead_letters.letters(len(set(ids)), ids=set(ids))
+
+    async def move_to_end(self, reasons: Mapping[str, str]) -> None:
+        await self.session.dead_letters.remove(list(reasons), new_reasons=reasons)
 
     async def discard(self, ids: Sequence[str]) -> int:
-        return await self.session.dead_letters.remove(ids, replay=False)
+        return await self.session.dead_letters.remove(ids)
 
 
 @asynccontextmanager

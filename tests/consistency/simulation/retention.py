@@ -323,7 +323,9 @@ async def _check_retention(cluster: _ObservedCluster) -> None:
     await _drain(cluster)
     run.violations += users.find_vanished_writes()
     if rng.random() < 0.3:
-        await cluster.queue.replay([letter.id for letter in await cluster.queue.dead_letters(1000)])
+        letters = await cluster.queue.dead_letters(1000)
+        await cluster.queue.publish("writes", [replace(letter.mutation, restored=True) for letter in letters])
+        await cluster.queue.discard([letter.id for letter in letters])
         await _drain(cluster)
         await users.import_purged_key()
 

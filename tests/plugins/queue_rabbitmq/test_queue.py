@@ -130,11 +130,11 @@ async def test_a_nack_is_final_only_if_the_queue_is_full(
     assert isinstance(caught.value, OverloadedError) == (outcome == "not-applied")
 
 
-@pytest.mark.parametrize("action", ["replay", "discard"])
+@pytest.mark.parametrize("action", ["move_to_end", "discard"])
 async def test_the_outcome_of_a_partial_removal_is_unknown(
     queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    """A failure is "not-applied" before the first dead letter was replayed or discarded, and "unknown" after it."""
+    """A failure is "not-applied" before the first dead letter was moved or discarded, and "unknown" after it."""
     await queue.session.publisher.dead_letter([(name, pack(mutations(1)), "for a test") for name in "ab"])
     get, failures = aio_pika.Queue.get, iter([True, False, True])
 
@@ -146,7 +146,7 @@ async def test_the_outcome_of_a_partial_removal_is_unknown(
     monkeypatch.setattr(aio_pika.Queue, "get", flaky_get)
     for outcome in ("not-applied", "unknown"):
         with pytest.raises(UnavailableError) as caught:
-            await getattr(queue, action)(["a", "b"])
+            await getattr(queue, action)({"a": "new", "b": "new"})
         assert caught.value.outcome == outcome
 
 
@@ -299,7 +299,7 @@ async def test_a_delivery_can_be_settled_once(queue: RabbitQueue) -> None:
 async def test_an_unreadable_message_becomes_a_dead_letter(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
-    """It can be listed and discarded, but not replayed. Other messages are still delivered, and empty ones skipped."""
+    """It can be listed, moved and discarded. Other messages are still delivered, and empty ones skipped."""
     newer = aio_pika.Message(b"\x7fwords", message_id="of-tomorrow", content_type="application/vnd.kvcore.pack")
     for message in newer, aio_pika.Message(pack([])):
         await channel.default_exchange.publish(message, settings.queue("writes"))
@@ -308,7 +308,8 @@ async def test_an_unreadable_message_becomes_a_dead_letter(
     (letter,) = await queue.dead_letters(9)
     assert letter.id == "of-tomorrow"
     assert letter.mutation.entry.value == b"\x7fwords"
-    assert await queue.replay([letter.id]) == 0
+    await queue.move_to_end({letter.id: letter.reason})
+    assert await queue.dead_letters(9) == [letter]
     assert await queue.discard([letter.id]) == 1
     assert (await queue.stats()).waiting["writes"] == 0
 
@@ -321,6 +322,7 @@ async def test_a_list_of_dead_letters_ends_after_many_bytes(
     await queue.session.publisher.dead_letter([(str(n), body, "for a test") for n in range(5)])
     monkeypatch.setattr("kvcore_queue_rabbitmq.dead_letters._MAX_LISTED_BYTES", 3 * len(body))
     assert len(await queue.dead_letters(9)) == 3
+    assert len(await queue.find_dead_letters(list("01234"))) == 3
     assert await queue.discard(["1", "4"]) == 2
     assert {letter.id for letter in await queue.dead_letters(9)} == {"0", "2", "3"}
 
@@ -340,7 +342,7 @@ async def test_foreign_messages_get_different_ids(
 async def test_a_message_that_crashes_every_worker_becomes_dead_letters(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At the delivery limit, each of its mutations becomes a dead letter that can be replayed or discarded."""
+    """At the delivery limit, each of its mutations becomes a dead letter that can be removed alone."""
     monkeypatch.setattr(settings_module, "_DELIVERY_LIMIT", 1)
     async with connected_queue(settings) as queue:
         await queue.publish("writes", mutations(3))
@@ -354,8 +356,8 @@ async def test_a_message_that_crashes_every_worker_becomes_dead_letters(
         await eventually(is_dead_lettered, what="the dead letter")
         letters = await queue.dead_letters(9)
         assert [letter.mutation for letter in letters] == mutations(3)
-        assert await queue.replay([letters[1].id]) == 1
-        assert [message.mutation for message in await drain(queue, 1)] == [replace(mutations(3)[1], restored=True)]
+        assert await queue.find_dead_letters([letters[1].id]) == [letters[1]]
+        assert await queue.discard([letters[1].id]) == 1
         remaining = {letter.id: letter.reason for letter in await queue.dead_letters(9)}
         assert remaining == {letters[n].id: letters[n].reason for n in (0, 2)}
         assert await queue.discard(list(remaining)) == 2

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from unittest.mock import AsyncMock
 
 import aio_pika
+import aiormq
 import pytest
 from aio_pika.abc import AbstractChannel
+from aio_pika.exceptions import DeliveryError
 from msgspec.structs import replace
+from pamqp.commands import Basic
 
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.testing.waiting import eventually
@@ -109,14 +113,14 @@ async def test_a_message_whose_move_is_refused_stays(
     await wait_for_one_write(queue)
 
 
-async def test_a_dead_letter_whose_replay_is_refused_stays(queue: RabbitQueue) -> None:
-    """The channel "writes" is full."""
+async def test_a_dead_letter_stays_if_its_move_is_refused(queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The original is removed only after RabbitMQ has confirmed the copy."""
     await queue.session.publisher.dead_letter([("letter", pack(mutations(1)), "for a test")])
-    await fill(lambda: queue.publish("writes", mutations(1)))
+    monkeypatch.setattr(aiormq.Channel, "basic_publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
 
     with pytest.raises(UnavailableError):
-        await queue.replay(["letter"])
-    assert [letter.id for letter in await queue.dead_letters(9)] == ["letter"]
+        await queue.move_to_end({"letter": "a new reason"})
+    assert [letter.reason for letter in await queue.dead_letters(9)] == ["for a test"]
 
 
 async def test_dead_letters_stay_if_the_rest_of_their_message_is_refused(

@@ -66,6 +66,7 @@ def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
         return data_response([LETTER | {"id": key, "key": key} for key in keys])
 
     node.respond_with(
+        data_response(QUEUE | {"dead_letters": 3}),
         letters("a", "b"),
         data_response({"replayed": 2}),
         letters("b", "c"),
@@ -73,7 +74,7 @@ def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
         letters("b", "c"),
     )
     assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 3\n"
-    assert len(node.requests) == 5
+    assert len(node.requests) == 6
 
 
 def test_a_missing_dead_letter_has_the_exit_code_of_a_missing_key(node: FakeNode) -> None:
@@ -309,7 +310,10 @@ def test_a_command_that_fails_halfway_may_have_been_applied(
     monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 1e9)  # no retries
     monkeypatch.chdir(tmp_path)
     node.respond_with(
-        data_response([LETTER]), data_response({"replayed": 1}), problem(503, "overloaded", outcome="not-applied")
+        data_response(QUEUE),
+        data_response([LETTER]),
+        data_response({"replayed": 1}),
+        problem(503, "overloaded", outcome="not-applied"),
     )
     assert "may have been applied" in kvctl("dead-letters", "replay", "--all").stderr
     health = httpx.Response(200, json=HEALTH | {"limits": {"max_key_bytes": 9, "max_value_bytes": 9}})

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Channel, DeadLetter, EntryToRestore, QueueStats, RestoreOutcome, Setting, Value
+from kvcore.client import Channel, DeadLetter, EntryToRestore, QueueStats, ReplayResult, RestoreOutcome, Setting, Value
 from kvcore.errors import RejectedByStoreError, RequestError, UnavailableError
 from tests.support.fake_node import VERSION, FakeNode, data_response, failed_result, problem, stored_result
 
@@ -90,6 +90,16 @@ def test_dead_letters_are_settled_a_thousand_at_a_time(node: FakeNode, client: A
     assert getattr(client.admin, method)(str(number) for number in range(1500)) == 1001
     assert [request.url.path for request in node.requests] == [f"/admin/dead-letters/{method}"] * 2
     assert [len(json.loads(request.content)["ids"]) for request in node.requests] == [1000, 500]
+
+
+def test_a_replay_reports_each_response_at_once(node: FakeNode, client: Any) -> None:
+    """A later request may fail, and a second replay would not find the letters that are gone."""
+    result = {"id": "0", "key": "k", "result": "superseded"}
+    node.respond_with(data_response({"replayed": 1, "results": [result]}), problem(400, "invalid-request"))
+    results: list[ReplayResult] = []
+    with pytest.raises(RequestError):
+        client.admin.replay(map(str, range(1001)), on_result=results.append)
+    assert results == [ReplayResult("0", "k", "superseded")]
 
 
 def test_a_purge_continues_until_nothing_is_left(node: FakeNode, client: Any) -> None:

@@ -150,8 +150,8 @@ async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
         assert letter == line | {"value": [1]}
         store.rejected_values.clear()
         replayed = await client.post("/admin/dead-letters/replay", json={"ids": [line["id"], "unknown"]})
-        assert replayed.json() == {"data": {"replayed": 1}}
-        await client.get("/admin/queue/lag")  # returns when everything before it is stored
+        results = [{"id": line["id"], "key": "key", "result": "stored"}]
+        assert replayed.json() == {"data": {"replayed": 1, "results": results}}
         assert store.entries["key"].version == line["version"]
         assert (await client.get("/admin/dead-letters")).json() == {"data": []}
 

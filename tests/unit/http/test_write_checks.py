@@ -47,6 +47,7 @@ class Way(NamedTuple):
     value: bytes | None
     header: str = JSON_TYPE
     condition: str = ""
+    refusal: bytes = b"/problems/refused-by-plugin"
 
 
 PUT = b'{"data":{"key":"k","value":2}}'
@@ -78,7 +79,9 @@ WAYS = {
     "POST /admin/restore": [
         Way("POST /admin/restore", b'{"entries":[{"key":"k","value":2,"version":"%s"}]}' % OLD.encode(), b"2")
     ],
-    "POST /admin/dead-letters/replay": [Way("POST /admin/dead-letters/replay", b'{"ids":["1"]}', b"2")],
+    "POST /admin/dead-letters/replay": [
+        Way("POST /admin/dead-letters/replay", b'{"ids":["1"]}', b"2", refusal=b'"result":"refused"')
+    ],
 }
 WRITE_NO_KEYS = {
     "POST /admin/cache/clear",
@@ -171,7 +174,7 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
             _, transport = harness.connect(request(way.line, body, headers))
             while not transport.written or harness.connections.tasks:
                 await asyncio.sleep(0.001)  # in virtual time
-            assert b'"/problems/refused-by-plugin"' in transport.written, (way, transport.written)
+            assert way.refusal in transport.written, (way, transport.written)
             assert b"'fake' refuses this write: k is locked" in transport.written, way
             assert [(write.key, write.value, write.caller) for write in guard.seen[-1:]] == [("k", way.value, "ada")]
             assert await is_unchanged(node, guard), way
@@ -193,7 +196,7 @@ async def test_every_way_to_write_under_kvcore_needs_the_scope_admin(fast_path: 
         for way in (way for ways in WAYS.values() for way in ways):
             line = re.sub(r"(?<=[/=])k$", "kvcore/k", way.line)
             body = way.body and way.body.replace(b'"k"', b'"kvcore/k"').replace(b"VERSION", version.encode())
-            for token, problem in (("bob", b"/problems/forbidden"), ("ada", b"/problems/refused-by-plugin")):
+            for token, problem in (("bob", b"/problems/forbidden"), ("ada", way.refusal)):
                 headers = tuple(filter(None, (HOST, f"Authorization: Bearer {token}", way.header, way.condition)))
                 _, transport = harness.connect(request(line, body, headers))
                 while not transport.written or harness.connections.tasks:

@@ -15,7 +15,6 @@ from kvcore.node.admin.operations import Administration
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
-from kvcore.wire.admin import MAX_DEAD_LETTERS
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_plugins import VolatileQueue
 from tests.support.fakes import FakeQueue
@@ -36,11 +35,6 @@ class InspectableAdministration(Administration):
         super().__init__(self.tiers, self.metrics)
 
 
-async def restore_nothing(_entries: object) -> list[Any]:
-    """Stand in for the service, in a replay that does not get as far."""
-    return []
-
-
 class DeadLetterQueue(FakeQueue):
     """Has a number of dead letters."""
 
@@ -55,8 +49,8 @@ class DeadLetterQueue(FakeQueue):
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.faults.call("dead-letters", lambda: list(self.letters.values())[:limit])
 
-    async def replay(self, ids: Sequence[str]) -> int:
-        return await self.discard(ids)
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        return await self.faults.call("find", lambda: [letter for letter in self.letters.values() if letter.id in ids])
 
     async def discard(self, ids: Sequence[str]) -> int:
         return await self.faults.call(
@@ -141,7 +135,7 @@ async def test_unsupported_operations_are_refused() -> None:
         for call in (
             admin.dead_letters(1),
             admin.dead_letter("1"),
-            admin.replay([], restore_nothing, backlog=None),
+            admin.replay([], FakeCluster().service),
             admin.discard([]),
         ):
             with pytest.raises(UnsupportedError):
@@ -152,16 +146,10 @@ async def test_unsupported_operations_are_refused() -> None:
     assert (await without_letters.queue_stats()).dead_letters is None
 
 
-async def test_a_dead_letter_is_found_among_the_first_thousand() -> None:
-    """Later ones are found when earlier ones are gone; callers who list at the same time share one call."""
-    queue = DeadLetterQueue(MAX_DEAD_LETTERS + 1)
+async def test_callers_share_a_listing_of_dead_letters() -> None:
+    """Callers who list at the same time share one call."""
+    queue = DeadLetterQueue(3)
     admin = InspectableAdministration(FakeCluster(), queue=queue)
-    last = await admin.dead_letter(str(MAX_DEAD_LETTERS - 1))
-    assert last is queue.letters[str(MAX_DEAD_LETTERS - 1)]
-    assert await admin.dead_letter(str(MAX_DEAD_LETTERS)) is None
-    assert await admin.discard(["0", "no such"]) == 1
-    assert await admin.dead_letter(str(MAX_DEAD_LETTERS)) is not None
-    queue.faults.calls.clear()
     listings = await asyncio.gather(*(admin.dead_letters(2) for _ in range(50)))
     assert {len(listing) for listing in listings} == {2}
     assert queue.faults.calls["dead-letters"] == 1
@@ -173,7 +161,7 @@ async def test_a_dead_letter_is_found_among_the_first_thousand() -> None:
         ("queue_stats", (), "not-applied"),
         ("lag_s", (), "not-applied"),
         ("dead_letters", (1,), "not-applied"),
-        ("replay", (["0"], restore_nothing, None), "not-applied"),  # it lists the dead letters first
+        ("replay", (["0"], None), "not-applied"),  # it finds the dead letters first
         ("discard", (["0"],), "unknown"),
     ],
 )

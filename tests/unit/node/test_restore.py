@@ -54,12 +54,12 @@ async def test_newer_and_expired_entries_are_not_restored(with_queue: bool) -> N
 @pytest.mark.parametrize(
     "entry",
     [
-        Entry(OLD),
+        Entry(ZERO),
         Entry(ZERO, b"value"),
         Entry(version_at(EPOCH_MS + 30_000), b"value"),
         Entry(OLD, b"value", expires_at_ms=EPOCH_MS + 1000 * MAX_TTL_S + 60_000),
     ],
-    ids=["a delete", "no version", "a version from the future", "an expiry too far away"],
+    ids=["a delete without a version", "no version", "a version from the future", "an expiry too far away"],
 )
 async def test_an_impossible_entry_is_refused(entry: Entry) -> None:
     """Nothing is stored, and the clock does not follow the entry's version."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar
@@ -21,7 +21,7 @@ from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import ChangeRecord, ChangeRecordHeader, RecordId, build_change_record
 from kvcore.backends.factory import BackendFactory
 from kvcore.backends.key_range import KeyRange
-from kvcore.backends.queue import Channel, Queue, QueueStats
+from kvcore.backends.queue import Channel, DeadLetter, Queue, QueueStats
 from kvcore.backends.reports import SavedReport
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.status import PoolStats, ServerState, Status
@@ -336,13 +336,17 @@ class _DropsLeaseIds(MemoryQueue):
         await super().publish(channel, [replace(mutation, lease_id="") for mutation in mutations])
 
 
-@breaks("test_replays_dead_letters_if_declared")
-class _KeepsReplayedLetters(MemoryQueue):
-    async def replay(self, ids: Sequence[str]) -> int:
-        letters = dict(self._dead_letters)
-        count = await super().replay(ids)
-        self._dead_letters = letters
-        return count
+@breaks("test_finds_dead_letters_if_declared")
+class _FindsOnlyTheFirstLetters(MemoryQueue):
+    async def find_dead_letters(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        return [letter for letter in await self.dead_letters(len(set(ids))) if letter.id in ids]
+
+
+@breaks("test_moves_dead_letters_to_the_end_if_declared")
+class _LeavesLettersInPlace(MemoryQueue):
+    async def move_to_end(self, reasons: Mapping[str, str]) -> None:
+        for letter in await self.find_dead_letters(list(reasons)):
+            self._dead_letters[letter.id] = replace(letter, reason=reasons[letter.id])
 
 
 @breaks("test_keeps_a_long_backlog_or_refuses_it")

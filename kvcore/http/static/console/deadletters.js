@@ -33,6 +33,14 @@ import { decode, hexDump } from "./value.js";
  * @property {string | null} expires_at
  */
 
+/**
+ * @typedef {object} ReplayResult
+ * @property {string} id
+ * @property {string} key
+ * @property {"stored" | "superseded" | "expired" | "refused" | "skipped"} result
+ * @property {string} [reason]
+ */
+
 const LIMIT = 1000;
 const PREVIEW_CHARACTERS = 20_000;
 const MAX_LISTED_KEYS = 10;
@@ -41,6 +49,8 @@ const SKIP_REASONS = {
   deleted: "The key was deleted since.",
   "too-old": "The write is so old that the key may have been deleted since.",
 };
+/** Why a replay has removed a letter without storing it. */
+const UNSTORED_REASONS = { superseded: "superseded by a newer write", expired: "expired" };
 
 /** @type {HTMLTableSectionElement} */
 const rows = byId("letters").tBodies[0];
@@ -49,7 +59,10 @@ const selectAll = byId("select-all");
 
 /** The letters in the table. @type {DeadLetter[]} */
 let letters = [];
-let isBusy = false;
+/** The actions that run or wait, as JSON. @type {Set<string>} */
+const pendingActions = new Set();
+/** Ends when the last of these actions has ended. @type {Promise<unknown>} */
+let lastAction = Promise.resolve();
 
 /** Connect the buttons. */
 export function startDeadLetters() {
@@ -103,7 +116,8 @@ function createRow(letter) {
     element("td", {}, element("input", { type: "checkbox", value: id, "aria-label": `Select ${formatKey(key)}` })),
     element("th", { scope: "row", class: "key" }, element("a", { href: buildKeysUrl("", { key }) }, ...renderKey(key))),
     element("td", {}, ...renderAddresses(reason)),
-    element("td", { class: "wide" }, op === "delete" ? "delete" : `put, ${formatBytes(size)}`),
+    // A phone hides the wide cells, and a delete must not look like a put there.
+    op === "delete" ? element("td", {}, "delete") : element("td", { class: "wide" }, `put, ${formatBytes(size)}`),
     element("td", { class: "wide" }, relativeTime(parseVersionTime(version))),
     element(
       "td",
@@ -178,21 +192,50 @@ async function replay(ids, force = false) {
   const data = await send("replay", { ids, force });
   if (data === null) return;
 
-  const { replayed, skipped = [] } = data;
-  showResult(`Replayed ${formatCount(replayed, "dead letter")}.${describeMissing(ids.length - replayed - skipped.length)}`);
-  if (skipped.length > 0) showSkipped(skipped);
+  /** @type {{replayed: number, skipped?: ReplayResult[], results?: ReplayResult[]}} */
+  const { replayed, skipped = [], results = [] } = data;
+  const refused = results.filter(({ result }) => result === "refused");
+  const missing = ids.length - replayed - refused.length - skipped.length;
+  const summary = replayed > 0 || missing > 0 ? `Replayed ${formatCount(replayed, "dead letter")}.` : "";
+  showResult(`${summary}${describeUnstored(results)}${describeMissing(missing)}`);
+
+  const [first, ...others] = [...describeRefused(refused), ...describeSkipped(skipped)];
+  if (first) showError("letters-alert", first, ...others);
 }
 
-/** @param {{id: string, key: string, reason: string}[]} skipped */
-function showSkipped(skipped) {
-  const lines = skipped.slice(0, MAX_LISTED_KEYS).map(({ key, reason }) => `${formatKey(key)}: ${SKIP_REASONS[reason]}`);
-  if (skipped.length > lines.length) lines.push(`${skipped.length - lines.length} more.`);
-  showError(
-    "letters-alert",
+/** @param {ReplayResult[]} results */
+function describeUnstored(results) {
+  const sentences = Object.entries(UNSTORED_REASONS).map(([name, reason]) => {
+    const keys = results.filter(({ result }) => result === name).map(({ key }) => formatKey(key));
+    if (keys.length === 0) return "";
+    return ` Not stored, because ${reason}: ${keys[0]}${keys.length > 1 ? ` and ${keys.length - 1} more` : ""}.`;
+  });
+  return sentences.join("");
+}
+
+/** @param {ReplayResult[]} refused */
+function describeRefused(refused) {
+  if (refused.length === 0) return [];
+  return [
+    `${formatCount(refused.length, "dead letter")} ${refused.length === 1 ? "was" : "were"} refused again.`,
+    renderList(refused.map(({ key, reason }) => `${formatKey(key)}: ${reason}`)),
+  ];
+}
+
+/** @param {ReplayResult[]} skipped */
+function describeSkipped(skipped) {
+  if (skipped.length === 0) return [];
+  return [
     `Skipped ${formatCount(skipped.length, "dead letter")}, so that no deleted key comes back.`,
-    element("ul", {}, ...lines.map((line) => element("li", {}, line))),
+    renderList(skipped.map(({ key, reason }) => `${formatKey(key)}: ${SKIP_REASONS[reason]}`)),
     button("Replay anyway", ignoreRepeats(() => void replay(skipped.map(({ id }) => id), true)), { class: "danger" }),
-  );
+  ];
+}
+
+/** @param {string[]} lines */
+function renderList(lines) {
+  const rest = lines.length > MAX_LISTED_KEYS ? [`${lines.length - MAX_LISTED_KEYS} more.`] : [];
+  return element("ul", {}, ...[...lines.slice(0, MAX_LISTED_KEYS), ...rest].map((line) => element("li", {}, line)));
 }
 
 /** @param {number} count of the letters that the node has not found */
@@ -212,16 +255,28 @@ async function discard(ids) {
 }
 
 /**
- * Send an action, and list the letters again. Return the result, or null after an error or during another action.
+ * Send an action after all earlier ones. Return the result, or null after an error or for a repeated tap.
  *
  * @param {"replay" | "discard"} action
  * @param {{ids: string[], force?: boolean}} body
  */
 async function send(action, body) {
-  if (isBusy) return null;
+  const name = JSON.stringify([action, body]);
+  if (pendingActions.has(name)) return null;
 
-  isBusy = true;
   clearNotices();
+  pendingActions.add(name);
+  lastAction = lastAction.then(() => sendNow(action, body)).finally(() => pendingActions.delete(name));
+  return lastAction;
+}
+
+/**
+ * Send an action, and list the letters again. Return the result, or null after an error.
+ *
+ * @param {"replay" | "discard"} action
+ * @param {{ids: string[], force?: boolean}} body
+ */
+async function sendNow(action, body) {
   try {
     const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
     const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin" });
@@ -231,7 +286,5 @@ async function send(action, body) {
   } catch (error) {
     showError("letters-alert", error);
     return null;
-  } finally {
-    isBusy = false;
   }
 }

@@ -1,0 +1,135 @@
+"""A replay reports what became of each dead letter, and no letter blocks another."""
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+import pytest
+
+from kvcore.backends.queue import DeadLetter
+from kvcore.errors import DamagedStoreError, KvcoreError, RejectedByStoreError, UnavailableError
+from kvcore.model import ZERO, Entry, Mutation
+from tests.unit.http.test_deleted_keys import add_letter
+from tests.unit.http.test_history import Api, open_api
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Api]:
+    """A node with a queue, whose keys under `h/` have a history."""
+    async with open_api() as opened:
+        yield opened
+
+
+def add_raw_letter(api: Api, mutation: Mutation) -> str:
+    api.node.tiers["queue"].backend._dead_letters[mutation.key] = DeadLetter(mutation.key, mutation, "refused")
+    return mutation.key
+
+
+def refuse_value(api: Api, value: bytes | None, error: KvcoreError) -> None:
+    """Let the store fail each commit that writes a value."""
+    commit = api.store._commit
+
+    def commit_others(decided: Any) -> None:
+        if any(write.entry.value == value for write in decided.writes):
+            raise error
+        commit(decided)
+
+    api.store._commit = commit_others
+
+
+async def replay(api: Api, ids: Sequence[str]) -> list[str]:
+    """Return the result of each letter, with its reason."""
+    data = (await api.send("POST", "/admin/dead-letters/replay", ids=ids)).raise_for_status().json()["data"]
+    assert [item["id"] for item in data["results"]] == list(ids)
+    assert data["replayed"] == sum("reason" not in item for item in data["results"])
+    return [f"{item['result']} {item.get('reason', '')}".strip() for item in data["results"]]
+
+
+async def list_letters(api: Api) -> dict[str, str]:
+    """Return the reasons of the dead letters, by key."""
+    letters = (await api.send("GET", "/admin/dead-letters")).json()["data"]
+    return {letter["key"]: letter["reason"] for letter in letters}
+
+
+@pytest.mark.parametrize("prefix", ["plain/", "h/"])
+async def test_each_letter_has_its_own_result(api: Api, prefix: str) -> None:
+    """Only refused and skipped letters stay. A put that has expired removes the value that it had replaced."""
+    await api.put(f"{prefix}doomed", f"{prefix}expired")
+    ids = [add_letter(api, f"{prefix}{name}") for name in ("good", "replaced", "deleted")]
+    ids += [add_letter(api, f"{prefix}bad", b"13"), add_letter(api, f"{prefix}doomed", None)]
+    expired = Entry(api.node.clock.stamp(), b"7", expires_at_ms=api.node.clock.now_ms())
+    ids.append(add_raw_letter(api, Mutation(f"{prefix}expired", expired)))
+    await api.put(f"{prefix}replaced")
+    await api.delete(f"{prefix}deleted")
+    refuse_value(api, b"13", RejectedByStoreError("unlucky"))
+
+    good, replaced, deleted, bad, doomed, expired = await replay(api, ids)
+    assert [good, replaced, deleted, doomed, expired] == [
+        "stored",
+        "superseded",
+        "skipped deleted",
+        "stored",
+        "expired",
+    ]
+    assert bad.startswith("refused")
+    assert bad.endswith("unlucky")
+    assert await api.values() == {f"{prefix}good": b"7", f"{prefix}replaced": b"1"}
+    assert await list_letters(api) == {f"{prefix}deleted": "refused", f"{prefix}bad": bad.removeprefix("refused ")}
+
+
+async def test_a_replayed_delete_is_in_the_history(api: Api) -> None:
+    await api.put("h/a")
+    await replay(api, [add_letter(api, "h/a", None)])
+    assert await api.history("h/a") == [(None, "ada"), (b"1", "ada")]
+
+
+async def test_the_newest_letter_of_a_key_wins_unless_it_is_refused(api: Api) -> None:
+    ids = [add_letter(api, "a", value) for value in (b"1", b"2", b"13")]
+    refuse_value(api, b"13", RejectedByStoreError("unlucky"))
+
+    assert [result.split()[0] for result in await replay(api, ids)] == ["superseded", "stored", "refused"]
+    assert await api.values() == {"a": b"2"}
+
+
+@pytest.mark.parametrize("error", [RejectedByStoreError("no such keys"), DamagedStoreError("no such keys")])
+async def test_a_key_that_the_store_cannot_lock_fails_alone(api: Api, error: KvcoreError) -> None:
+    """PostgreSQL applies its constraints to the row with which it locks a missing key."""
+    read_snapshot = api.store._read_snapshot
+
+    def read_others(transaction: Any) -> Any:
+        if "bad" in transaction.keys:
+            raise error
+        return read_snapshot(transaction)
+
+    api.store._read_snapshot = read_others
+    first, bad, last = await replay(api, [add_letter(api, key) for key in ("a", "bad", "c")])
+    assert [first, bad.split()[0], last] == ["stored", "refused", "stored"]
+    assert "no such keys" in bad
+
+
+async def test_a_letter_that_can_never_be_stored_fails_alone(api: Api) -> None:
+    """The limits may be lower than when it was accepted, and other programs can put messages on the queue."""
+    ids = [add_letter(api, "large", b"1" * (2 << 20)), add_letter(api, "k" * 70_000), add_letter(api, "good")]
+    ids.append(add_raw_letter(api, Mutation("(unreadable)", Entry(ZERO, b"\xff"))))
+
+    assert [result.split()[0] for result in await replay(api, ids)] == ["refused", "refused", "stored", "refused"]
+    assert len(await list_letters(api)) == 3
+
+
+async def test_an_outage_is_no_refusal(api: Api) -> None:
+    """All letters stay as they are, so that the next attempt reports them all."""
+    ids = [add_letter(api, "a", b"13"), add_letter(api, "b")]
+    refuse_value(api, b"13", UnavailableError("down"))
+
+    response = await api.send("POST", "/admin/dead-letters/replay", ids=ids)
+    assert response.status_code == 503
+    assert await list_letters(api) == {"a": "refused", "b": "refused"}
+
+
+async def test_a_letter_is_found_behind_a_thousand_others(api: Api) -> None:
+    """A letter that stays makes room for the others."""
+    first, *_, last = [add_letter(api, f"k{number}", b"%d" % number) for number in range(1001)]
+    refuse_value(api, b"0", RejectedByStoreError("zero"))
+
+    assert [result.split()[0] for result in await replay(api, [first, last])] == ["refused", "stored"]
+    assert "k0" not in await list_letters(api)
+    assert (await api.send("GET", f"/admin/dead-letters/{first}")).json()["data"]["key"] == "k0"
