@@ -29,7 +29,7 @@ from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, outcome_not_applied, unwrap
 from kvcore.model import Entry
 from kvcore.node.changes.log import ChangeLogReader, Position
-from kvcore.node.changes.pages import AcceptedWrites, ChangeEvent, PageReader, PageRequest, SharedPage, drop_covered
+from kvcore.node.changes.pages import ChangeEvent, KeyBacklog, PageReader, PageRequest, SharedPage, drop_covered
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.changes import MAX_CHANGES
@@ -42,7 +42,7 @@ _MAX_READS_PER_ROUND: Final = 3
 """The pages that one round reads. Without this limit, lagging watchers could take all connections to the store."""
 
 
-class _Backlog(AcceptedWrites, Protocol):
+class _Backlog(KeyBacklog, Protocol):
     """What the feed needs of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
 
     async def store_ranges(self, ranges: Sequence[KeyRange]) -> None: ...

@@ -56,7 +56,7 @@ V = TypeVar("V")
 _Get = Callable[[Sequence[str]], Awaitable[Sequence[Entry | None]]]
 
 
-class AcceptedWrites(Protocol):
+class KeyBacklog(Protocol):
     """What the pages need of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
 
     may_exist: bool
@@ -174,7 +174,7 @@ class PageReader:
             pages: list[SharedPage | CursorExpiredError] = await self._in_snapshot(read_pages)
         return pages
 
-    async def hide_renewed(self, page: SharedPage, backlog: AcceptedWrites) -> SharedPage:
+    async def hide_renewed(self, page: SharedPage, backlog: KeyBacklog) -> SharedPage:
         """Leave out the expired keys whose renewal was still queued, and store these renewals."""
         if not (page.expired_keys and backlog.may_exist):
             return page
