@@ -106,14 +106,14 @@ async def test_a_read_is_sent_again_if_one_connection_fails(fault: Fault) -> Non
     assert await read_value(node) == b"1"
 
 
-async def test_a_write_that_times_out_alone_opens_no_breaker():
+async def test_a_write_that_times_out_alone_opens_no_breaker(caplog):
     """A pause of the node can end just after the deadline of a reservation, which must not be sent twice."""
     cluster, node = await make_cluster()
     for task in cluster.invalidators:
         task.cancel()  # so that the write meets the fault
     cluster.cache.faults.planned.append("hang")
     await node.put("other", b"1")
-    assert await read_value(node) == b"1"
+    assert "circuit breaker is open" not in caplog.text
 
 
 async def test_a_read_is_sent_again_if_the_node_was_paused_during_its_last_attempt(monkeypatch):
