@@ -50,6 +50,7 @@ class Instance:
     """
 
     role: ClassVar[Literal["node", "worker"]]
+    service: KeyValueService
 
     def __init__(self, components: Components) -> None:
         self.resolved = components.resolved
