@@ -13,7 +13,6 @@ from kvcore.backends import slots
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends.cache import (
-    AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
@@ -154,7 +153,6 @@ __all__ = (
     "STORE_UNKNOWN",
     "TOKENS_ROW",
     "ZERO",
-    "AcceptedWrites",
     "ApplyResult",
     "ApplyStatus",
     "AsJson",

@@ -211,6 +211,3 @@ class Pinning(Protocol):
     async def close_gap(self, gap: str) -> None:
         """Close the open gap if its id is `gap`. Otherwise do nothing, because the cache has lost data again since."""
         ...
-
-
-AcceptedWrites = Pinning
