@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.5.4"
-PREVIOUS_COMMIT: Final = "1b2b3affc8c3fbf78b5a10c07b179a4d9cdd1a1f"
+PREVIOUS_VERSION: Final = "0.6.0"
+PREVIOUS_COMMIT: Final = "33794304973fcd8dc8c7237771788ac47a149a5b"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
