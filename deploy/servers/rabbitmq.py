@@ -58,13 +58,16 @@ class RabbitCluster(ServerGroup):
         names: The Erlang node names, in the same order, such as "kvcore-1@localhost".
         username: A user with full access to the virtual host "/".
         password: The user's password.
+
+    With `default_timeouts`, the nodes need RabbitMQ's usual minute or two to give up a lost node.
     """
 
     kind = "rabbitmq"
     username = "kvcore"
 
-    def __init__(self, folder: Path | None = None) -> None:
+    def __init__(self, folder: Path | None = None, *, default_timeouts: bool = False) -> None:
         super().__init__(folder)
+        self._timeouts = "" if default_timeouts else _format_timeouts()
         self.password = read_or_create_secret(self.folder / "password")
         self._epmd_port = free_port()
         self._epmd = self._port_mapper()
@@ -171,9 +174,7 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_CONFIG_FILE": str(self._config),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-                f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK} {_LOG_LIMIT} {_CONSUMER_TIMEOUT}"
-            ),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 {_LOOPBACK} {_LOG_LIMIT} {self._timeouts}",
             # By default, Erlang would bind the only scheduler of every node to the same core.
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             # Makes the script exec the server, so that signals reach the server directly.
@@ -243,3 +244,10 @@ def _read_handshake(port: int) -> bytes:
     with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S) as connection:
         connection.sendall(b"AMQP\x00\x00\x09\x01")
         return connection.recv(4096)
+
+
+def _format_timeouts() -> str:
+    """Return Erlang's arguments that lower the timeouts, and announce them to kvcore: see the README of its plugin."""
+    requeue_s = 2 * _NET_TICKTIME_S  # covers 1.25 times the tick time, and the timeout of consumers
+    announcement = f'-rabbit server_properties [{{kvcore_requeue_timeout_s,"{requeue_s}"}}]'
+    return f"-kernel net_ticktime {_NET_TICKTIME_S} {_CONSUMER_TIMEOUT} {announcement}"

@@ -51,7 +51,8 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             consumers hold. The purge stays behind this time, so that the purge horizon does not pass the writes of a
             worker that is stuck. A write that is on its way to a consumer counts as held, because a node that waits for
             the workers relies on this time. None: consumers hold no writes, or this queue never knows the time. 0: a
-            consumer did not reply, so the time is unknown for now.
+            consumer did not reply, so the time is unknown for now. That must end once the queue has taken that
+            consumer's messages back, because requests wait for it.
     """
 
     waiting: dict[Channel, int]
@@ -96,7 +97,11 @@ class Queue(Protocol):
 
     @abstractmethod
     async def stats(self) -> QueueStats:
-        """Return the statistics of the queue."""
+        """Return the statistics of the queue. Nodes take an empty queue for proof that the store has all its writes.
+
+        Raises:
+            UnavailableError: the server does not reply, or does not know how many messages wait. Never guess zero.
+        """
 
     @abstractmethod
     async def ping(self) -> str:

@@ -188,7 +188,13 @@ class Backlog:
 
     async def _close_gap(self, pins: CachePins, drain: QueueDrain) -> None:
         """Close the cache's gap, if it has one, as soon as the store has all writes that the cache may lack."""
-        gap = (await pins.read_page()).gap
+        try:
+            gap = (await pins.read_page()).gap
+        except UnavailableError:
+            # A gap usually follows. Begin now, because a queue times the silence of a lost worker from the first look.
+            await drain.wait()
+            raise
+
         if gap:
             await drain.wait()
             await pins.close_gap(gap)

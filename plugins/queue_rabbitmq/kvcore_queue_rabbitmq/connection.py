@@ -27,7 +27,8 @@ REPLY_TO: Final = "amq.rabbitmq.reply-to"
 
 See https://www.rabbitmq.com/docs/direct-reply-to.
 """
-_AMQP_HEARTBEAT_S: Final = 10
+_AMQP_HEARTBEAT_S: Final = 5
+"""RabbitMQ drops a silent client after two to three of these. `silence` relies on that time."""
 _CLOSE_TIMEOUT_S: Final = 0.5
 _BUSY_BYTES: Final = 16 << 10
 """A connection that receives this much while it waits for a reply is receiving messages, and not only heartbeats."""
@@ -141,7 +142,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         self.abort()
 
     async def inspect(self, queue: str) -> QueueCounts:
-        """Return the counts of a queue.
+        """Return the counts of a queue. A queue without a leader reports zeros too: see `counts`.
 
         If the queue is missing, this raises `UnavailableError` and ends the connection. Reconnecting then declares the
         queue again.

@@ -1,21 +1,17 @@
-"""Receiving messages, settling the mutations in them, and counting the messages that consumers hold."""
+"""Receiving messages, and settling the mutations in them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
+import math
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections import deque
+from collections.abc import Sequence
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import msgspec
-from aio_pika import ExchangeType
-from aio_pika import Message as OutgoingMessage
-from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage, AbstractQueue
 from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
@@ -26,11 +22,9 @@ from kvcore.plugin import (
     Message,
     Mutation,
     UnavailableError,
-    exponential_delays,
-    msgpack_decoder,
     oldest_write_ms,
 )
-from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
+from kvcore_queue_rabbitmq.connection import RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
@@ -47,15 +41,6 @@ share these commits, which leaves the brokers more time to confirm new writes. R
 the cache shows accepted writes.
 """
 _CLOSE_TIMEOUT_S: Final = 1.0
-_REPLY_TIMEOUT_S: Final = 1.0
-"""How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
-_SILENCE_S: Final = 15.0
-"""Longer than the 10 s after which each node asks again what the workers hold."""
-_UNKNOWN_TOTAL: Final = (None, 0)
-"""How `QueueStats` says that `unacked` and `oldest_unacked_ms` are unknown."""
-_WARNINGS_WAIT_S: Final = 0.3
-_WARNINGS: Final = "warnings"
-"""The correlation id of a request for warnings, and the type of its responses."""
 
 
 class UnackedMessage:
@@ -144,13 +129,18 @@ class RabbitConsumer:
         settings: RabbitSettings,
         limit: int,
         idle_s: float,
+        name: str,
     ) -> None:
         self.channel = channel
+        self.name = name
+        """Identifies the process, so a consumer that replaces a failed one has the same name."""
         self.unacked: dict[UnackedMessage, int] = {}
         """The messages that were received and not acknowledged, oldest first.
 
         Each maps to the time of its oldest write in Unix milliseconds or, if it has none, to the time of its receipt.
         """
+        self.subscribed_at = math.inf
+        """Since when RabbitMQ has counted this consumer without a break, by `time.monotonic`."""
 
         self._connection = connection
         self._queue = settings.queue(channel)
@@ -203,6 +193,7 @@ class RabbitConsumer:
 
                 subscription = await self._channel.basic_consume(self._queue, self._on_message)
                 self._tag = subscription.consumer_tag or ""
+                self.subscribed_at = time.monotonic()
         except UnavailableError as error:
             self._fail(str(error))
         except Exception as error:  # the consumer fails, and the caller starts a new one
@@ -232,6 +223,9 @@ class RabbitConsumer:
 
     async def receive_sent(self) -> None:
         """Wait until `unacked` has the messages that the server has sent so far. May raise `UnavailableError`."""
+        await asyncio.wait({self._subscribe_task})
+        self.check()
+
         if self._channel is not None:
             with translate_errors("not-applied"):
                 # This command changes nothing, and its reply comes after those messages.
@@ -310,176 +304,3 @@ class RabbitConsumer:
             else:
                 for message in messages:
                     await message.ack()
-
-
-class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer's reply: its channel, how many messages it holds, and the time of the oldest write in them."""
-
-    channel: Channel
-    count: int
-    oldest_ms: int | None
-
-
-class UnackedCounter:
-    """Counts the messages that the consumers of all processes hold.
-
-    Over AMQP, RabbitMQ reports only the messages that wait in a queue, not those that consumers have received. So a
-    process that needs this number broadcasts a request through an exchange, and every process with consumers replies.
-    `kvctl doctor` collects the warnings of all processes in the same way.
-    """
-
-    def __init__(
-        self,
-        connection: RabbitConnection,
-        exchange: str,
-        consumers: Iterable[RabbitConsumer],
-        warnings: Callable[[], Sequence[str]],
-    ) -> None:
-        self._warnings = warnings
-        self._reported_warnings: set[str] = set()
-        self._connection = connection
-        self._exchange_name = exchange
-        self._requests_name = f"{exchange}.{secrets.token_hex(8)}"
-        self._consumers = consumers
-        self._channel: AbstractChannel
-        self._exchange: AbstractExchange | None = None
-        self.subscribed = asyncio.Event()  # set after the first subscription
-        self._has_request = False
-        self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
-
-    async def run(self) -> None:
-        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary.
-
-        An attempt can fail even on a healthy server. RabbitMQ deletes the exchange when the last process leaves it,
-        which can happen after this process has declared the exchange and before it has bound its queue.
-        """
-        closed = asyncio.ensure_future(self._connection.control.closed())
-        for delay_s in exponential_delays(0.1, 60):
-            try:
-                requests = await self._subscribe()
-                await self._keep_bound(requests, closed)
-            except UnavailableError as error:
-                if self._connection.driver.is_closed:
-                    return
-                logger.warning("the messages that workers hold are not counted, trying again: %s", error)
-            except Exception:  # the queue works without these counts
-                logger.exception("unexpected error: the messages that workers hold are not counted, trying again")
-
-            # Pause before the next attempt, but give up if the connection closes meanwhile.
-            done, _ = await asyncio.wait({closed}, timeout=delay_s)
-            if done:
-                return
-
-    async def _keep_bound(self, requests: AbstractQueue, closed: asyncio.Future[Any]) -> None:
-        """Return when the connection ends. Raise `UnavailableError` if the queue, exchange or channel is gone.
-
-        RabbitMQ can delete an exclusive queue without telling its consumer. Version 4.2.5 does so while a whole cluster
-        restarts; see also https://github.com/rabbitmq/rabbitmq-server/issues/12949. This process would then never reply
-        again, so all nodes would stop purging. Nodes send requests regularly, so only a silence needs a check.
-        """
-        while True:
-            self._has_request = False
-            done, _ = await asyncio.wait({closed}, timeout=_SILENCE_S)
-            if done:
-                return
-
-            if not self._has_request:
-                with translate_errors("not-applied"):
-                    await requests.bind(self._exchange_name)
-
-    async def _subscribe(self) -> AbstractQueue:
-        """Subscribe to requests and replies. This is slow if any broker hangs, because a new binding waits for all."""
-        self._exchange = None
-        with translate_errors("not-applied"):
-            self._channel = await self._connection.channel(publisher_confirms=False)
-            try:
-                workers = await self._channel.declare_exchange(
-                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
-                )
-                requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
-                await requests.bind(workers)
-                await requests.consume(self._on_request, no_ack=True)
-                replies = await self._channel.get_queue(REPLY_TO, ensure=False)
-                await replies.consume(self._on_reply, no_ack=True)
-            except Exception:  # the next attempt opens another channel
-                in_background(self._channel.close())  # type: ignore[arg-type]  # aio-pika returns a coroutine
-                raise
-
-        self._exchange = workers
-        self.subscribed.set()
-        return requests
-
-    async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
-        """Return `unacked` and `oldest_unacked_ms` for `QueueStats`, given the number of consumers of each channel.
-
-        Unless all of these consumers reply in time, return `_UNKNOWN_TOTAL`.
-        """
-        if self._exchange is None or self._channel.is_closed:
-            return _UNKNOWN_TOTAL
-
-        counts: list[UnackedCount] = []
-        correlation_id = secrets.token_hex(8)
-        replies = self._replies[correlation_id] = asyncio.Queue()
-
-        try:
-            async with asyncio.timeout(_REPLY_TIMEOUT_S):
-                with translate_errors("not-applied"):
-                    request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
-                    await self._exchange.publish(request, "", mandatory=False)
-
-                # Wait until each channel has as many replies as consumers. A total would not do: the reply of a node
-                # that has just begun to consume "refreshes" could take the place of a worker's missing reply.
-                while Counter(consumers) - Counter(count.channel for count in counts):
-                    counts += await replies.get()
-        except TimeoutError:
-            return _UNKNOWN_TOTAL
-        finally:
-            del self._replies[correlation_id]
-
-        unacked = {name: sum(count.count for count in counts if count.channel == name) for name in consumers}
-        times = [count.oldest_ms for count in counts if count.channel == "writes" and count.oldest_ms is not None]
-        return unacked, min(times, default=None)
-
-    async def warnings(self) -> Sequence[str]:
-        """Return the warnings of the processes that respond in time."""
-        if self._exchange is not None and not self._channel.is_closed:
-            with translate_errors("not-applied"):
-                await self._exchange.publish(
-                    OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
-                )
-            await asyncio.sleep(_WARNINGS_WAIT_S)  # a fixed time, because we do not know how many will reply
-        return sorted(self._reported_warnings)
-
-    async def _on_request(self, request: AbstractIncomingMessage) -> None:
-        """Reply with this process's warnings, or with the number of messages that each of its consumers holds."""
-        self._has_request = True
-
-        if request.correlation_id == _WARNINGS:
-            reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
-        else:
-            # Requests come on another connection, and can overtake a message that is on its way to a worker.
-            try:
-                for consumer in [consumer for consumer in self._consumers if consumer.channel == "writes"]:
-                    await consumer.receive_sent()
-            except UnavailableError:
-                return  # without a reply, the count is unknown
-
-            unacked = [
-                UnackedCount(consumer.channel, len(consumer.unacked), min(consumer.unacked.values(), default=None))
-                for consumer in self._consumers
-            ]
-            if not unacked:
-                return
-            reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
-
-        with suppress(UnavailableError), translate_errors("unknown"):
-            await self._channel.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
-
-    async def _on_reply(self, reply: AbstractIncomingMessage) -> None:
-        if reply.type == _WARNINGS:
-            self._reported_warnings |= msgpack_decoder(set[str]).decode(reply.body)
-            return
-
-        replies = self._replies.get(reply.correlation_id or "")
-        if replies:
-            replies.put_nowait(msgpack_decoder(list[UnackedCount]).decode(reply.body))

@@ -14,11 +14,12 @@ from aiormq.exceptions import ChannelAccessRefused
 
 from kvcore.plugin import Diagnosis, Finding, OverloadedError, SettingsError, UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
-from kvcore_queue_rabbitmq.consumer import UnackedCounter
 from kvcore_queue_rabbitmq.errors import NO_ACCESS, translate_errors
 from kvcore_queue_rabbitmq.policies import format_policy_commands, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
+from kvcore_queue_rabbitmq.silence import PROPERTY, read_requeue_timeout_s
+from kvcore_queue_rabbitmq.unacked import UnackedCounter
 
 _CONFIRM_TIMEOUT_S: Final = 3.0
 _ARGUMENT_MISMATCH: Final = re.compile(r"inequivalent arg '([^']+)'")
@@ -69,6 +70,17 @@ async def _check_host(
     major_and_minor = tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2])
     if major_and_minor < (3, 10):
         return _error(subject, "it is too old", connection.server, "upgrade to RabbitMQ 3.10 or later"), connection
+
+    properties = connection.driver.server_properties
+    if len(settings.hosts) > 1 and PROPERTY not in properties:
+        timeout_s = read_requeue_timeout_s(properties)
+        return Finding(
+            level="warning",
+            subject=subject,
+            summary=f"after the loss of a machine, transactions and listings can fail for {timeout_s:g} s",
+            evidence=f"{connection.server} does not announce {PROPERTY}",
+            remedy="lower RabbitMQ's timeouts and announce them, as the README of queue-rabbitmq shows under Server settings",
+        ), connection
     return Finding(level="ok", subject=subject, summary=f"connected to {connection.server}"), connection
 
 

@@ -21,7 +21,7 @@ from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 from kvcore.plugin import UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection
 from kvcore_queue_rabbitmq.errors import translate_errors
-from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack
+from kvcore_queue_rabbitmq.publisher import PING, REASON_HEADER, REMOVED_HEADER, Publisher
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 logger = logging.getLogger(__name__)
@@ -115,7 +115,9 @@ class PolicyGuard:
             await letter.nack()
 
         write = unacked_write or await self._get_if_idle(channel, self._writes)
-        if write:
+        if write and write.body == PING:  # a node would take it for a write that the store lacks
+            await write.ack()
+        elif write:
             try:
                 await publisher.move(write, self._writes, {})
             except UnavailableError:
@@ -150,8 +152,7 @@ class PolicyGuard:
             # message at once, and either would cause a busy loop.
             await asyncio.sleep(_RETRY_DELAY_S)
             with suppress(UnavailableError), translate_errors("unknown"):
-                is_ping = message.body == pack([])
-                if is_ping:
+                if message.body == PING:
                     await message.ack()
                 else:
                     await publisher.move(message, target, headers)

@@ -38,6 +38,7 @@ _CONTENT_TYPE: Final = "application/vnd.kvcore.pack"
 _MAX_REASON_CHARS: Final = 4096  # all headers of a message must fit into one frame
 _ALARM_CHECK_INTERVAL_S: Final = 0.05
 _MIN_CONFIRM_TIMEOUT_S: Final = 3.0
+_CONFIRM_VALID_S: Final = 1.0
 _ALMOST_FULL_RATIO: Final = 0.7
 """A queue with less than this fraction of `max_length` cannot be refusing messages because it is full.
 
@@ -48,6 +49,10 @@ A full queue goes on refusing messages until it has drained to 80 %, and it may 
 def pack(content: Sequence[Mutation]) -> bytes:
     """Return the body of a message."""
     return _VERSION + _encode(content)
+
+
+PING: Final = pack([])
+"""The body of a message without mutations, which workers skip."""
 
 
 def unpack(body: bytes) -> list[Mutation]:
@@ -138,9 +143,16 @@ class Publisher:
         with translate_errors("unknown"):
             await message.ack()
 
-    async def ping(self, queue: str, *, mandatory: bool = True) -> None:
-        """Publish a message without mutations, which workers skip. If `mandatory`, fail if the queue is missing."""
-        await self._publish(queue, pack([]), mandatory=mandatory)
+    async def ping(self, queue: str, *, mandatory: bool = True) -> str:
+        """Publish a `PING`, and return its id. If `mandatory`, fail if the queue is missing."""
+        message_id = secrets.token_hex(12)
+        await self._publish(queue, PING, mandatory=mandatory, message_id=message_id)
+        return message_id
+
+    @property
+    def has_recent_confirm(self) -> bool:
+        """Whether a message has just been confirmed, which proves that the broker reaches a majority."""
+        return time.monotonic() - self.confirmed_at <= _CONFIRM_VALID_S
 
     async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **extra_properties: Any) -> None:
         """Publish a message and wait until it is confirmed."""

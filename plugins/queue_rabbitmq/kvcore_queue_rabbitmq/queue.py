@@ -6,11 +6,11 @@ import asyncio
 import itertools
 import logging
 import random
-import time
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import ClassVar, Final, NamedTuple, TypeVar, get_args
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from kvcore.plugin import (
     STORE_UNKNOWN,
@@ -31,7 +31,8 @@ from kvcore.plugin import (
 )
 from kvcore_queue_rabbitmq import CAPABILITIES
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
-from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter
+from kvcore_queue_rabbitmq.consumer import RabbitConsumer
+from kvcore_queue_rabbitmq.counts import QueueCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
 from kvcore_queue_rabbitmq.errors import is_refusal, translate_errors
 from kvcore_queue_rabbitmq.ownership import ForeignQueueError, claim
@@ -39,6 +40,8 @@ from kvcore_queue_rabbitmq.policies import PolicyGuard, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.servers import ask_broker
 from kvcore_queue_rabbitmq.settings import RabbitSettings
+from kvcore_queue_rabbitmq.silence import SilentConsumers
+from kvcore_queue_rabbitmq.unacked import UnackedCounter
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +49,6 @@ _OPEN_TIMEOUT_S: Final = 3.0
 _MAX_RECONNECT_DELAY_S: Final = 0.2
 _REFUSED_RETRY_DELAY_S: Final = 2.0
 """The delay after a host has refused this process twice in a row. Usually only an operator can resolve that."""
-_CONFIRM_VALID_S: Final = 1.0
-"""For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
 """If this many writes wait, `ping` adds no message to them. Otherwise pings would fill a queue whose workers hang."""
 _NO_OBJECTION: Final = ""
@@ -66,6 +67,7 @@ class Session(NamedTuple):
     publisher: Publisher
     consumer_connection: RabbitConnection
     unacked_counter: UnackedCounter
+    counter: QueueCounter
     dead_letters: DeadLetterQueue
 
 
@@ -83,6 +85,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
         self._idle_s = idle_s
         self._consumers: set[RabbitConsumer] = set()
+        self._name = secrets.token_hex(8)
+        self._silent = SilentConsumers()
         self._session: Session | None = None
         self._host_errors = dict.fromkeys(settings.hosts, "not tried yet")
         self.opened = asyncio.Event()
@@ -194,7 +198,11 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             self._host_errors[host] = ""
 
             unacked_counter = UnackedCounter(
-                publisher_connection, f"{settings.prefix}.workers", self._consumers, self._guard.warnings
+                publisher_connection,
+                f"{settings.prefix}.workers",
+                self._consumers,
+                self._guard.warnings,
+                self._silent.record_reply,
             )
             in_background(unacked_counter.run())
             in_background(self._guard.run(consumer_connection, publisher))
@@ -202,6 +210,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                 publisher,
                 consumer_connection,
                 unacked_counter,
+                QueueCounter(settings, consumer_connection, publisher, unacked_counter, self._silent),
                 DeadLetterQueue(consumer_connection, publisher, settings),
             )
 
@@ -262,7 +271,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         publisher, connection, *_ = self.session
-        consumer = RabbitConsumer(connection, publisher, channel, self._settings, limit, self._idle_s)
+        consumer = RabbitConsumer(connection, publisher, channel, self._settings, limit, self._idle_s, self._name)
         self._consumers.add(consumer)
 
         try:
@@ -276,7 +285,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         publisher, connection, *_ = self.session
         await publisher.connection.check()
 
-        if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
+        if not publisher.has_recent_confirm:
             queue = self._settings.queue("writes")
             # On the connection of the consumers, the reply would wait behind the messages that they have prefetched.
             counts = await publisher.connection.inspect(queue)
@@ -293,16 +302,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         return await asyncio.gather(*(ask_broker(settings, host, tls) for host in settings.hosts))
 
     async def stats(self) -> QueueStats:
-        _, connection, unacked_counter, _ = self.session
-        queues = {channel: await connection.inspect(self._settings.queue(channel)) for channel in get_args(Channel)}
-        waiting = {channel: counts.waiting for channel, counts in queues.items()}
-        consumers = {channel: counts.consumers for channel, counts in queues.items()}
-        dead = (await connection.inspect(self._settings.dead_letter_queue)).waiting
-
-        unacked, oldest_ms = await unacked_counter.total(consumers)
-        return QueueStats(
-            waiting=waiting, unacked=unacked, consumers=consumers, dead_letters=dead, oldest_unacked_ms=oldest_ms
-        )
+        return await self.session.counter.stats()
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.session.dead_letters.letters(limit)

@@ -163,25 +163,12 @@ async def test_an_unexpected_error_while_subscribing_is_reported(
     assert await drain(queue, 1)
 
 
-@pytest.mark.slow
-async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) -> None:
-    """A reply from a consumer of "refreshes" says nothing about the writes that a silent worker holds."""
-    async with queue.consume("refreshes", 1):
-        unacked_counter = queue.session.unacked_counter
-
-        async def count(consumers: dict[Channel, int]) -> object:
-            return (await unacked_counter.total(consumers))[0]
-
-        await eventually(lambda: count({"writes": 0, "refreshes": 1}), what="the number")
-        assert await count({"writes": 1, "refreshes": 0}) is None
-
-
 @pytest.mark.parametrize("lost", [pytest.param("queue", marks=pytest.mark.slow), "exchange"])
 async def test_held_writes_are_counted_again_after_a_silent_loss(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     """While its cluster restarts, RabbitMQ can delete the temporary queues of connections that stay open."""
-    monkeypatch.setattr("kvcore_queue_rabbitmq.consumer._SILENCE_S", 0.2)
+    monkeypatch.setattr("kvcore_queue_rabbitmq.unacked._SILENCE_S", 0.2)
 
     async with connected_queue(settings) as node, connected_queue(settings) as worker, worker.consume("writes", 1):
 

@@ -38,9 +38,12 @@ spec:
         - {name: RABBITMQ_DEFAULT_USER, value: kvcore}
         - {name: RABBITMQ_DEFAULT_PASS, value: trial}
         # Quorum queues hold their log in memory, 512 MiB by default. RabbitMQ 4.2 reads the first limit, and 4.3 the second.
-        # In a cluster, RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s.
+        # In a cluster, RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. The server property tells kvcore
+        # how soon the two timeouts return the messages.
         - name: RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS
-          value: -ra wal_max_size_bytes 32000000 -rabbit quorum_wal_max_size_bytes 32000000 -rabbit consumer_disconnected_timeout 5000
+          value: >-
+            -ra wal_max_size_bytes 32000000 -rabbit quorum_wal_max_size_bytes 32000000 -kernel net_ticktime 10
+            -rabbit consumer_disconnected_timeout 5000 -rabbit server_properties [{kvcore_requeue_timeout_s,"20"}]
       resources:
         requests: {cpu: 250m, memory: 384Mi}
 ---

@@ -1,0 +1,218 @@
+"""Asks the consumers of all processes which messages they hold."""
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from aio_pika import ExchangeType
+from aio_pika import Message as OutgoingMessage
+from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage, AbstractQueue
+
+from kvcore.plugin import Channel, UnavailableError, exponential_delays, msgpack_decoder
+from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
+from kvcore_queue_rabbitmq.consumer import RabbitConsumer
+from kvcore_queue_rabbitmq.errors import translate_errors
+
+logger = logging.getLogger(__name__)
+
+_REPLY_TIMEOUT_S: Final = 1.0
+"""How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
+_SILENCE_S: Final = 15.0
+"""Longer than the 10 s after which each node asks again what the workers hold."""
+_WARNINGS_WAIT_S: Final = 0.3
+_WARNINGS: Final = "warnings"
+"""The correlation id of a request for warnings, and the type of its responses."""
+
+
+class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
+    """A consumer's reply. Processes of different releases exchange it, so new fields come last and have defaults.
+
+    Attributes:
+        channel: What it consumes.
+        count: How many messages it holds.
+        oldest_ms: The time of the oldest write in them.
+        name: Identifies its process, which has one consumer for each channel.
+        subscribed_s: For how long RabbitMQ has counted the consumer without a break.
+    """
+
+    channel: Channel
+    count: int
+    oldest_ms: int | None
+    name: str = ""
+    subscribed_s: float = math.inf
+
+
+class UnackedCounter:
+    """Counts the messages that the consumers of all processes hold.
+
+    Over AMQP, RabbitMQ reports only the messages that wait in a queue, not those that consumers have received. So a
+    process that needs this number broadcasts a request through an exchange, and every process with consumers replies.
+    `kvctl doctor` collects the warnings of all processes in the same way.
+
+    `on_late_reply` gets the name of each consumer of "writes" that replies after `ask` has returned.
+    """
+
+    def __init__(
+        self,
+        connection: RabbitConnection,
+        exchange: str,
+        consumers: Iterable[RabbitConsumer],
+        warnings: Callable[[], Sequence[str]],
+        on_late_reply: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._on_late_reply = on_late_reply
+        self._warnings = warnings
+        self._reported_warnings: set[str] = set()
+        self._connection = connection
+        self._exchange_name = exchange
+        self._requests_name = f"{exchange}.{secrets.token_hex(8)}"
+        self._consumers = consumers
+        self._channel: AbstractChannel
+        self._exchange: AbstractExchange | None = None
+        self.subscribed = asyncio.Event()  # set after the first subscription
+        self._has_request = False
+        self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
+
+    async def run(self) -> None:
+        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary.
+
+        An attempt can fail even on a healthy server. RabbitMQ deletes the exchange when the last process leaves it,
+        which can happen after this process has declared the exchange and before it has bound its queue.
+        """
+        closed = asyncio.ensure_future(self._connection.control.closed())
+        for delay_s in exponential_delays(0.1, 60):
+            try:
+                requests = await self._subscribe()
+                await self._keep_bound(requests, closed)
+            except UnavailableError as error:
+                if self._connection.driver.is_closed:
+                    return
+                logger.warning("the messages that workers hold are not counted, trying again: %s", error)
+            except Exception:  # the queue works without these counts
+                logger.exception("unexpected error: the messages that workers hold are not counted, trying again")
+
+            # Pause before the next attempt, but give up if the connection closes meanwhile.
+            done, _ = await asyncio.wait({closed}, timeout=delay_s)
+            if done:
+                return
+
+    async def _keep_bound(self, requests: AbstractQueue, closed: asyncio.Future[Any]) -> None:
+        """Return when the connection ends. Raise `UnavailableError` if the queue, exchange or channel is gone.
+
+        RabbitMQ can delete an exclusive queue without telling its consumer. Version 4.2.5 does so while a whole cluster
+        restarts; see also https://github.com/rabbitmq/rabbitmq-server/issues/12949. This process would then never reply
+        again, so all nodes would stop purging. Nodes send requests regularly, so only a silence needs a check.
+        """
+        while True:
+            self._has_request = False
+            done, _ = await asyncio.wait({closed}, timeout=_SILENCE_S)
+            if done:
+                return
+
+            if not self._has_request:
+                with translate_errors("not-applied"):
+                    await requests.bind(self._exchange_name)
+
+    async def _subscribe(self) -> AbstractQueue:
+        """Subscribe to requests and replies. This is slow if any broker hangs, because a new binding waits for all."""
+        self._exchange = None
+        with translate_errors("not-applied"):
+            self._channel = await self._connection.channel(publisher_confirms=False)
+            try:
+                workers = await self._channel.declare_exchange(
+                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
+                )
+                requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
+                await requests.bind(workers)
+                await requests.consume(self._on_request, no_ack=True)
+                replies = await self._channel.get_queue(REPLY_TO, ensure=False)
+                await replies.consume(self._on_reply, no_ack=True)
+            except Exception:  # the next attempt opens another channel
+                in_background(self._channel.close())  # type: ignore[arg-type]  # aio-pika returns a coroutine
+                raise
+
+        self._exchange = workers
+        self.subscribed.set()
+        return requests
+
+    async def ask(self, is_complete: Callable[[Sequence[UnackedCount]], bool]) -> Sequence[UnackedCount] | None:
+        """Return the replies as soon as they are complete, or those that came in time. None: nobody could be asked."""
+        if self._exchange is None or self._channel.is_closed:
+            return None
+
+        correlation_id = secrets.token_hex(8)
+        replies = self._replies[correlation_id] = asyncio.Queue()
+        counts: list[UnackedCount] = []
+        has_asked = False
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_REPLY_TIMEOUT_S):
+                    with translate_errors("not-applied"):
+                        request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
+                        await self._exchange.publish(request, "", mandatory=False)
+                    has_asked = True
+
+                    while not is_complete(counts):
+                        counts += await replies.get()
+        finally:
+            del self._replies[correlation_id]
+
+        return counts if has_asked else None
+
+    async def warnings(self) -> Sequence[str]:
+        """Return the warnings of the processes that respond in time."""
+        if self._exchange is not None and not self._channel.is_closed:
+            with translate_errors("not-applied"):
+                await self._exchange.publish(
+                    OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
+                )
+            await asyncio.sleep(_WARNINGS_WAIT_S)  # a fixed time, because we do not know how many will reply
+        return sorted(self._reported_warnings)
+
+    async def _on_request(self, request: AbstractIncomingMessage) -> None:
+        """Reply with this process's warnings, or with the number of messages that each of its consumers holds."""
+        self._has_request = True
+
+        if request.correlation_id == _WARNINGS:
+            reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
+        else:
+            # Requests come on another connection, and can overtake a message that is on its way to a worker.
+            try:
+                for consumer in [consumer for consumer in self._consumers if consumer.channel == "writes"]:
+                    await consumer.receive_sent()
+            except UnavailableError:
+                return  # without a reply, the count is unknown
+
+            unacked = list(map(_count_unacked, self._consumers))
+            if not unacked:
+                return
+            reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
+
+        with suppress(UnavailableError), translate_errors("unknown"):
+            await self._channel.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
+
+    async def _on_reply(self, reply: AbstractIncomingMessage) -> None:
+        if reply.type == _WARNINGS:
+            self._reported_warnings |= msgpack_decoder(set[str]).decode(reply.body)
+            return
+
+        counts = msgpack_decoder(list[UnackedCount]).decode(reply.body)
+        if reply.correlation_id in self._replies:
+            self._replies[reply.correlation_id].put_nowait(counts)
+            return
+
+        for count in counts:
+            if count.channel == "writes":
+                self._on_late_reply(count.name)
+
+
+def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:
+    oldest_ms = min(consumer.unacked.values(), default=None)
+    subscribed_s = time.monotonic() - consumer.subscribed_at
+    return UnackedCount(consumer.channel, len(consumer.unacked), oldest_ms, consumer.name, subscribed_s)

@@ -1,0 +1,139 @@
+"""Only positive evidence makes the statistics say that a queue is empty."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from kvcore.errors import UnavailableError
+from kvcore.testing.waiting import eventually
+from kvcore_queue_rabbitmq.connection import QueueCounts
+from kvcore_queue_rabbitmq.publisher import pack
+from kvcore_queue_rabbitmq.silence import read_requeue_timeout_s
+from tests.plugins.queue_rabbitmq.queue_operations import connected_queue, drain, mutations, next_delivery
+
+
+def report_zeros(monkeypatch, queue, name):
+    """Let one queue report what it does if its leader is too slow, although that leader still commits."""
+    connection = queue.session.consumer_connection
+    inspect = connection.inspect
+
+    async def inspect_without_leader(other):
+        return QueueCounts(0, 0) if other == name else await inspect(other)
+
+    monkeypatch.setattr(connection, "inspect", inspect_without_leader)
+
+
+async def read_known_stats(queue):
+    async def read():
+        try:
+            stats = await queue.stats()
+        except UnavailableError:
+            return None
+        return stats if stats.unacked is not None else None
+
+    return await eventually(read, what="the counts")
+
+
+async def test_the_test_cluster_announces_its_timeouts(queue):
+    """The other deployments set the same server property."""
+    assert read_requeue_timeout_s(queue.session.consumer_connection.driver.server_properties) == 20
+
+
+async def test_real_zeros_leave_nothing_in_the_queue(queue, settings):
+    """Several processes can prove them at the same time."""
+    async with connected_queue(settings) as other:
+        await asyncio.gather(*(read_known_stats(process) for process in (queue, other, queue)))
+    stats = await read_known_stats(queue)
+    assert stats.waiting == stats.unacked == stats.consumers == {"writes": 0, "refreshes": 0}
+    assert stats.dead_letters == 0
+
+
+async def test_zeros_hide_no_waiting_write(queue, settings, monkeypatch):
+    """The write stays in the queue."""
+    writes = mutations(1)
+    await queue.publish("writes", writes)
+    with monkeypatch.context() as patch:
+        report_zeros(patch, queue, settings.queue("writes"))
+        with pytest.raises(UnavailableError, match="counts"):
+            await queue.stats()
+    assert [message.mutation for message in await drain(queue, 1)] == writes
+
+
+async def test_zeros_hide_no_write_that_a_worker_holds(queue, settings, monkeypatch):
+    """Nothing waits, so an empty `basic.get` would not reveal the write."""
+    await queue.publish("writes", mutations(1))
+    async with queue.consume("writes", 1) as deliveries:
+        await next_delivery(deliveries)
+        report_zeros(monkeypatch, queue, settings.queue("writes"))
+        with pytest.raises(UnavailableError, match="counts"):
+            await queue.stats()
+
+
+async def test_zeros_hide_no_dead_letter(queue, settings, monkeypatch):
+    """An operator who sees none may delete the queues."""
+    await queue.session.publisher.dead_letter([("letter", pack(mutations(1)), "for a test")])
+    report_zeros(monkeypatch, queue, settings.dead_letter_queue)
+    with pytest.raises(UnavailableError, match="counts"):
+        await queue.stats()
+
+
+@pytest.mark.slow
+async def test_a_new_worker_is_not_counted_in_place_of_a_silent_one(queue, settings, monkeypatch):
+    """It subscribes after the queue has counted its consumers. A consumer of "refreshes" replies too."""
+    async with (
+        connected_queue(settings) as silent,
+        silent.consume("writes", 1),
+        queue.consume("refreshes", 1),
+        AsyncExitStack() as stack,
+    ):
+        await read_known_stats(queue)
+        silent._consumers.clear()
+        ask = queue.session.unacked_counter.ask
+
+        async def subscribe_and_ask(is_complete):
+            monkeypatch.undo()
+            await stack.enter_async_context(queue.consume("writes", 1))
+            return await ask(is_complete)
+
+        monkeypatch.setattr(queue.session.unacked_counter, "ask", subscribe_and_ask)
+        stats = await queue.stats()
+    assert stats.oldest_unacked_ms == 0
+
+
+@pytest.mark.slow
+async def test_a_queue_without_a_leader_reports_no_counts(queue, settings, cluster):
+    """RabbitMQ itself reports 0 messages."""
+    await queue.publish("writes", mutations(1))
+    leader = await asyncio.to_thread(cluster.queue_leader, settings.queue("writes"))
+    survivor, other = (node for node in cluster.nodes if node is not leader)
+
+    async with connected_queue(replace(settings, hosts=(survivor.address,))) as on_survivor:
+        leader.pause()
+        other.pause()
+        assert await on_survivor.session.consumer_connection.inspect(settings.queue("writes")) == (0, 0)
+        with pytest.raises(UnavailableError):
+            await on_survivor.stats()
+    await asyncio.to_thread(cluster.restore)
+
+
+@pytest.mark.slow
+async def test_a_worker_on_a_dead_broker_is_given_up_after_its_write_has_returned(queue, settings, cluster):
+    """RabbitMQ goes on counting that worker."""
+    await queue.publish("writes", mutations(1))
+    leader = await asyncio.to_thread(cluster.queue_leader, settings.queue("writes"))
+    victim = next(node for node in cluster.nodes if node is not leader)
+
+    async with (
+        connected_queue(replace(settings, hosts=(victim.address,))) as on_victim,
+        connected_queue(replace(settings, hosts=(leader.address,))) as on_survivor,
+    ):
+        async with on_victim.consume("writes", 1) as deliveries:
+            await next_delivery(deliveries)
+            victim.kill()
+
+        stats = await read_known_stats(on_survivor)
+        assert (stats.waiting["writes"], stats.consumers["writes"]) == (1, 0)
+        assert (await on_survivor.session.consumer_connection.inspect(settings.queue("writes"))).consumers == 1
+    await asyncio.to_thread(cluster.restore)
