@@ -33,6 +33,7 @@ import {
   type Reply,
 } from "./responses.js";
 import { getWriteEffect } from "./retry.js";
+import { readSnapshot } from "./snapshot.js";
 import { type Call, Transport } from "./transport.js";
 import type {
   Abortable,
@@ -242,7 +243,17 @@ export class Client {
     return await new LockState(this.#transport, name, options).run(work);
   }
 
-  /** Yield the keys that begin with a prefix, in the order of their bytes. */
+  /**
+   * Return the keys that begin with a prefix and their values, as they were at one moment during this call. The result
+   * has all writes of a transaction or none, and is in the order of the keys' bytes.
+   * @throws RequestError with the type "/problems/cursor-expired" if the store has failed over meanwhile. Call it again.
+   * @throws UnavailableError also if the store changes faster than this client can follow.
+   */
+  async snapshot(prefix = "", options: Abortable = {}): Promise<Map<string, Value>> {
+    return readSnapshot(this, this.#transport, prefix, options);
+  }
+
+  /** Yield the keys that begin with a prefix, in the order of their bytes. To see one moment, use `snapshot`. */
   async *keys(prefix = "", options: ListOptions = {}): AsyncGenerator<ListedKey, void> {
     checkOptions(options, ...LIST_OPTIONS);
     let cursor: string | undefined;

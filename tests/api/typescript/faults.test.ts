@@ -131,6 +131,51 @@ test("a refused operation of a batch may have been applied by a lost attempt", a
   expect(results).toMatchObject([{ name: "UnavailableError", outcome: "unknown" }]);
 });
 
+describe("a snapshot", () => {
+  /** Answer with the node's page, but with other members and headers. */
+  const rewrite =
+    (members: object, headers = {}): Fault =>
+    async (response, forward) => {
+      const body = JSON.stringify({ ...JSON.parse(String((await forward()).body)), ...members });
+      send(response, { status: 200, headers, body });
+    };
+
+  test("has the changes during its listing, in the order of the keys' bytes", async () => {
+    const key = newKey();
+    await client.putMany([..."bc\uFFFD"].map((name) => [key + name, "old"] as const), STORED);
+    const change: Fault = async (response, forward) => {
+      const reply = await forward();
+      const puts = [..."😀ba"].map((name) => ({ op: "put", key: key + name, value: "new" }) as const);
+      await client.transaction([...puts, { op: "delete", key: `${key}c` }]);
+      send(response, reply);
+    };
+    const snapshot = await (await startProxy([pass, change])).client.snapshot(key);
+    const items = [...snapshot].map(([name, value]) => `${name.slice(key.length)}=${value.json()}`);
+    expect(items).toEqual(["a=new", "b=new", "\uFFFD=old", "😀=new"]);
+  });
+
+  test("drops a key only if it has expired by both clocks", async () => {
+    const key = newKey();
+    await client.put(key, 1, { ttlSeconds: 600, ...STORED });
+    const later = new Date(Date.now() + 3_600_000);
+    const count = async (last: Fault) => (await (await startProxy([pass, pass, last])).client.snapshot(key)).size;
+    const withLaterDate = rewrite({}, { Date: later.toUTCString() });
+    expect(await count(withLaterDate)).toBe(1);
+
+    const clock = vi.spyOn(Date, "now").mockReturnValue(later.getTime());
+    onTestFinished(() => clock.mockRestore());
+    expect([await count(pass), await count(withLaterDate)]).toEqual([1, 0]);
+  });
+
+  test("fails after a gap in the log, and if it cannot catch up", async () => {
+    const gap = await startProxy([pass, pass, refuse(410, "cursor-expired")]);
+    await expect(gap.client.snapshot(newKey())).rejects.toThrow(/failed over/);
+    const faults = [pass, pass, ...Array(10_000).fill(rewrite({ more: true }))];
+    const busy = await startProxy(faults, { retries: { deadlineMs: 3000 } });
+    await expect(busy.client.snapshot(newKey())).rejects.toThrow(/faster than this client can follow/);
+  });
+});
+
 test("a call of several requests stops at a failure, and does not claim that nothing was applied", async () => {
   const key = newKey();
   const forbidden = refuse(403, "forbidden");
