@@ -10,7 +10,8 @@ from typing import Final
 import pytest
 from playwright.sync_api import Route, expect
 
-from kvcore.client import Client, Put
+from deploy.servers.process import wait_until
+from kvcore.client import Client, Delete, Put
 from tests.browser.console import Console, get_text
 from tests.support.kvctl import kvctl
 
@@ -118,6 +119,46 @@ def test_a_folder_is_exported_as_kvctl_does(console: Console, client: Client, ke
 
 
 @pytest.mark.slow
+def test_an_export_is_a_snapshot(console: Console, client: Client, key: str) -> None:
+    """After the first page is listed, a transaction changes keys all over the folder, and a listed key expires."""
+    client.put_many({f"{key}/{name}": 0 for name in [*range(1000, 3500), "\ufffd"]}, ack="stored")
+
+    def list_and_change(route: Route) -> None:
+        client.put(f"{key}/1001", 1, ttl_s=1, ack="stored")
+        response = route.fetch()
+        puts = [Put(f"{key}/{name}", b" 1\n", "application/json") for name in ("0", "1500", "1999x", "3400", "😀")]
+        client.transaction([*puts, Delete(f"{key}/1000")])
+        wait_until(lambda: client.get(f"{key}/1001") is None, timeout_s=20, what="the expiry")
+        route.fulfill(response=response)
+
+    console.open(f"keys?prefix={key}/")
+    console.page.route(re.compile(r"/keys\?.*values=true"), list_and_change, times=1)
+    with console.page.expect_download() as download:
+        console.press("Export these keys")
+    expect(console.result).to_contain_text("Exported 2,502 keys")
+
+    expected = kvctl("export", "--prefix", f"{key}/", "--url", console.url).stdout_bytes
+    assert download.value.path().read_bytes().split(b"\n") == expected.split(b"\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "kind", "result"), [(501, "unsupported", "It is not a snapshot"), (410, "cursor-expired", "No file")]
+)
+def test_an_export_says_if_it_is_no_snapshot(
+    console: Console, client: Client, key: str, status: int, kind: str, result: str
+) -> None:
+    """A store without a change log is still exported. A gap in the log stops the export."""
+    client.put(f"{key}/a", 1, ack="stored")
+    problem = UNREADABLE | {"type": f"/problems/{kind}", "status": status}
+    requests = re.compile(r"/changes\?" if status == 501 else r"/changes\?.*values=true")
+    console.page.route(requests, lambda route: route.fulfill(status=status, json=problem))
+    console.open(f"keys?prefix={key}/")
+    console.press("Export these keys")
+    expect(console.result).to_contain_text(result)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "kind"), [(500, "unreadable-value"), (414, "key-too-long")])
 def test_an_export_names_the_values_that_it_lacks(
     console: Console, client: Client, key: str, status: int, kind: str
@@ -125,7 +166,9 @@ def test_an_export_names_the_values_that_it_lacks(
     """An unreadable value, or a key above a lowered limit, costs only that key."""
     problem = UNREADABLE | {"type": f"/problems/{kind}", "status": status}
     client.batch([Put(f"{key}/{name}", 1) for name in "abc"], ack="stored")
-    console.page.route(re.compile("values=true|%2Fb$"), lambda route: route.fulfill(status=status, json=problem))
+    console.page.route(
+        re.compile(r"/keys\?.*values=true|%2Fb$"), lambda route: route.fulfill(status=status, json=problem)
+    )
     console.open(f"keys?prefix={key}/")
     with console.page.expect_download() as download:
         console.press("Export these keys")
@@ -152,7 +195,9 @@ def test_an_export_can_be_stopped(console: Console, client: Client, key: str) ->
 def test_an_export_of_no_keys_saves_no_file(console: Console, client: Client, key: str) -> None:
     """The keys of a folder can be gone by the time of the export."""
     client.put(f"{key}/a", 1, ack="stored")
-    console.page.route(re.compile("values=true"), lambda route: route.fulfill(json={"data": [], "cursor": None}))
+    console.page.route(
+        re.compile(r"/keys\?.*values=true"), lambda route: route.fulfill(json={"data": [], "cursor": None})
+    )
     console.open(f"keys?prefix={key}/")
     console.press("Export these keys")
     expect(console.result).to_contain_text("no keys to export")

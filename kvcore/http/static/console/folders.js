@@ -53,9 +53,21 @@ export async function listFolder(prefix, cursor, { isFlat, isBackground = false 
  */
 export function readKeyPage({ cursor, limit = MAX_PAGE_KEYS, ...parameters }, options = {}) {
   const query = new URLSearchParams({ ...parameters, limit, ...(cursor ? { cursor } : {}) });
+  return readPage(`/keys?${query}`, options);
+}
+
+/**
+ * Read a page of keys or changes, with retries. Return its members, and the whole response as `text`.
+ *
+ * @param {string} target
+ * @param {import("./api.js").Options & {maxRetries?: number}} options
+ * @returns {Promise<any>}
+ * @throws {Problem}
+ */
+export function readPage(target, options) {
   const read = async () => {
     try {
-      const response = await request(`/keys?${query}`, { scope: "read", ...options });
+      const response = await request(target, { scope: "read", ...options });
       const text = await response.text();
       options.signal?.throwIfAborted();
       return { ...JSON.parse(text), text };
