@@ -171,6 +171,57 @@ def test_an_order_takes_all_its_items_once_or_none(embedded: NodeProcess) -> Non
         assert read_values(client, "stock/shop/") == {"tea": 97, "cup": 1}
 
 
+def test_a_hold_is_sold_or_given_back_once(embedded: NodeProcess) -> None:
+    """Calls are repeated and overlap. A hold cannot be bought once its timer has expired."""
+    recipe = load_recipe("Hold stock for ten minutes")
+    report = load_recipe("Make a report that adds up")["report"]
+    with Client(embedded.url) as client, ThreadPoolExecutor(4) as pool:
+        hold, buy, release = (partial(recipe[name], client, "events/1") for name in ("hold", "buy", "release_expired"))
+        client.put("events/1/free", 10)
+        assert list(pool.map(hold, "aabb", [2, 2, 3, 3])) == [True] * 4
+        assert hold("late", 4, ttl_s=1)
+        assert not hold("c", 2)
+        assert list(pool.map(buy, "aac")) == [True, True, False]
+        assert hold("a", 2)
+
+        wait_until(lambda: client.get("events/1/timers/late") is None, timeout_s=20, what="the expiry")
+        assert not buy("late")
+        list(pool.map(lambda _: release(), range(4)))
+        assert report(client, "events/1") == {"free": 5, "held": 3, "sold": 2}
+
+
+def test_a_report_adds_up_during_a_sale(embedded: NodeProcess) -> None:
+    """The report needs several pages."""
+    shop = load_recipe("Hold stock for ten minutes")
+    report = load_recipe("Make a report that adds up")["report"]
+
+    def sell(order_id: int) -> bool:
+        return shop["hold"](client, "events/2", order_id, 1) and shop["buy"](client, "events/2", order_id)
+
+    with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:
+        client.put_many({"events/2/free": 300} | {f"events/2/sold/-{number}": 1 for number in range(2000)})
+        sales = [pool.submit(sell, order_id) for order_id in range(300)]
+        totals = set()
+        while not sales[-1].done():
+            totals.add(sum(report(client, "events/2").values()))
+        assert all(sale.result() for sale in sales)
+        assert totals == {2300}
+
+
+def test_a_waiting_list_is_served_in_order(embedded: NodeProcess) -> None:
+    """An order that joins again keeps its place, and a small order does not overtake a large one."""
+    recipe = load_recipe("Keep a waiting list")
+    with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:
+        for order_id, count in (("z", 1), ("y", 3), ("x", 1), ("z", 1)):
+            recipe["join"](client, "events/3", order_id, count)
+        client.put("events/3/free", 2)
+        assert sorted(pool.map(lambda _: recipe["serve"](client, "events/3"), range(2))) == [[], ["z"]]
+
+        client.increment("events/3/free", 3)
+        assert recipe["serve"](client, "events/3") == ["y", "x"]
+        assert load_recipe("Hold stock for ten minutes")["buy"](client, "events/3", "y")
+
+
 def test_an_email_has_one_user(embedded: NodeProcess) -> None:
     """Concurrent changes leave no old address in the index."""
     set_email = load_recipe("Keep a unique index")["set_email"]
