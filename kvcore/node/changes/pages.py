@@ -219,12 +219,11 @@ class PageReader:
     async def _read_once(
         self, request: PageRequest, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks, now_ms: int
     ) -> SharedPage:
-        log_entries = list(await log.read(request.after, watermarks))
-        if not log_entries:
+        matches, last_read = _filter_by_prefix(await log.read(request.after, watermarks), request.prefixes)
+        if last_read is None:
             return SharedPage([], await log.position(watermarks), watermarks)
 
-        position = log_entries[-1].position
-        matches = _filter_by_prefix(log_entries, request.prefixes)
+        position = last_read.position
         newest = _keep_newest(matches)
 
         # Take two values that change in every round, and of which a page holds only one. Each page would have the first
@@ -251,7 +250,7 @@ class PageReader:
                 if entry.value is None and stored.expires_at_ms is not None:
                     expired_keys.append(key)
 
-        oldest = matches[0] if matches else log_entries[-1]
+        oldest = matches[0] if matches else last_read
         return SharedPage(changes, position, watermarks, deferred_keys, oldest.at_us, expired_keys)
 
     async def _read_entries(self, get: _Get, keys: Sequence[str], size_factor: int = 1) -> list[Entry | None]:
@@ -332,8 +331,8 @@ def drop_covered(prefixes: Iterable[str]) -> list[str]:
     return shortest
 
 
-def _filter_by_prefix(log_entries: Iterable[LogEntry], prefixes: set[str]) -> list[LogEntry]:
-    """Return the keys that have one of the prefixes. Watchers never see the rows of the history.
+def _filter_by_prefix(log: Iterable[LogEntry], prefixes: set[str]) -> tuple[list[LogEntry], LogEntry | None]:
+    """Return the keys that have one of the prefixes, until no page could hold more, and the last key that was read.
 
     This searches a sorted list. Trying each prefix on each key would let one client with many different prefixes take
     seconds in every round.
@@ -342,8 +341,16 @@ def _filter_by_prefix(log_entries: Iterable[LogEntry], prefixes: set[str]) -> li
     shortest = drop_covered(prefixes)
 
     matches = []
-    for log_entry in log_entries:
-        index = bisect_right(shortest, log_entry.key)
-        if index > 0 and log_entry.key.startswith(shortest[index - 1]) and log_entry.key < RESERVED_PREFIX:
+    keys = set()
+    last_read = None
+    for log_entry in log:
+        key = log_entry.key
+        index = bisect_right(shortest, key)
+        is_history = key >= RESERVED_PREFIX  # watchers never see those rows
+        if index > 0 and key.startswith(shortest[index - 1]) and not is_history:
+            keys.add(key)
+            if len(keys) > MAX_CHANGES:
+                break
             matches.append(log_entry)
-    return matches
+        last_read = log_entry
+    return matches, last_read

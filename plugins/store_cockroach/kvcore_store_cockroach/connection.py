@@ -207,7 +207,7 @@ class Connection(AsyncConnection[TupleRow]):
         """Run a script and then the statement `<name>.sql`, in one round trip. The statement has no parameters."""
         name = self._choose_variant(name)
         try:
-            return await self.send(script + statement(name, self.server.kind).encode())
+            return await self.send(script + await self.render(name, {}))
         except psycopg.Error as error:
             note_statement(error, name)
             raise
@@ -304,7 +304,7 @@ class Connection(AsyncConnection[TupleRow]):
             if not self.is_behind_pooler:
                 script += f"PREPARE kvcore_{name} AS\n{_number_parameters(text, names)}"
                 arguments = ", ".join(f"%({parameter})b{types[parameter]}" for parameter in names)
-                text = f"EXECUTE kvcore_{name}({arguments});"
+                text = f"EXECUTE kvcore_{name}({arguments});" if names else f"EXECUTE kvcore_{name};"
             self.templates[name] = text.encode(), names
 
         if script:
