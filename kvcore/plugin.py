@@ -28,6 +28,7 @@ from kvcore.backends.changelog import (
     ChangeRecordHeader,
     HighWatermarks,
     RecordId,
+    StoreView,
     build_change_record,
 )
 from kvcore.backends.dependency import Dependency, DependencyState
@@ -249,6 +250,7 @@ __all__ = (
     "Status",
     "Store",
     "StoreIdentity",
+    "StoreView",
     "StoreWrapper",
     "Tracer",
     "TracerFactory",

@@ -63,7 +63,8 @@ _PLUGIN_TASKS: Final = {
     "Write a store": """Store ApplyResult ApplyStatus evaluate_mutation Transaction Snapshot Commit SavedResult
         PurgeResult MAX_KEY_BYTES RESERVED_PREFIX TOKENS_ROW may_use_schema""",
     "List the keys of a store": "Listing KeyRange ScanPage KeyMetadata PrefixFences",
-    "Log the changes of a store": "ChangeLog ChangeRecord ChangeRecordHeader RecordId HighWatermarks build_change_record",
+    "Log the changes of a store": """ChangeLog ChangeRecord ChangeRecordHeader RecordId HighWatermarks StoreView
+        build_change_record""",
 }
 """The names of `kvcore.plugin`, except for those of `kvcore.errors`, in the order of the page."""
 _TASK_INTRODUCTIONS: Final = {
