@@ -249,24 +249,24 @@ def replay(
     kvctl dead-letters replay --all
     """
     _require_ids_or_all(ids, select_all=select_all)
-    results: list[ReplayResult] = []
-    skipped: list[SkippedLetter] = []
+    report = _ReplayReport()
     with connection.open() as client:
-        action = partial(client.admin.replay, force=force, on_skip=skipped.append, on_result=results.append)
+        action = partial(client.admin.replay, force=force, on_skip=report.add_skipped, on_result=report.add_result)
         try:
-            count = _settle(client, action, "replayed", ids)
+            count = _settle(client, action, "replayed", ids) - report.duplicates
         except BaseException:  # also Ctrl-C; raised again, after the results that a second run would not find
-            for line in _describe_unstored(results, skipped):
+            for line in report.describe_unstored():
                 print_message(line)
             raise
 
+    results, skipped = list(report.results.values()), list(report.skipped.values())
     counts = Counter[str](item.result for item in results)
     details = ", ".join(f"{counts[name]} {name}" for name in ("stored", *_EXPLANATIONS) if counts[name])
     summary = f"replayed {count}" + (f" ({details})" if counts.keys() & _EXPLANATIONS.keys() else "")
     summary += f", refused {counts['refused']}" if counts["refused"] else ""
     summary += f", skipped {len(skipped)}" if skipped else ""
     members = {"replayed": count, "results": results} | ({"skipped": skipped} if skipped else {})
-    show(members, "\n".join([*_describe_unstored(results, skipped), summary]), as_json=as_json)
+    show(members, "\n".join([*report.describe_unstored(), summary]), as_json=as_json)
 
     if skipped:
         print_message("the skipped writes are still dead letters: discard them, or replay them with --force")
@@ -279,15 +279,37 @@ def replay(
         raise typer.Exit(ExitCode.CONDITION_FAILED)
 
 
-def _describe_unstored(results: Sequence[ReplayResult], skipped: Sequence[SkippedLetter]) -> list[str]:
-    """Return a line for each dead letter that a replay has not stored."""
-    rows: list[tuple[str, str, str, str]] = [
-        (item.result, item.id, item.key, _EXPLANATIONS.get(item.result, item.reason))
-        for item in results
-        if item.result not in ("stored", "skipped")
-    ]
-    rows += [("skipped", item.id, item.key, _SKIP_REASONS[item.reason]) for item in skipped]
-    return [escape_line(f"{result} {id_} {format_key(key)}: {_one_line(reason)}") for result, id_, key, reason in rows]
+class _ReplayReport:
+    """The results of a replay, by id. After a worker's crash, the queue can have a letter twice.
+
+    Attributes:
+        duplicates: How many letters the node has counted as replayed for the second time.
+    """
+
+    def __init__(self) -> None:
+        self.results: dict[str, ReplayResult] = {}
+        self.skipped: dict[str, SkippedLetter] = {}
+        self.duplicates = 0
+
+    def add_result(self, result: ReplayResult) -> None:
+        earlier = self.results.get(result.id)
+        if earlier is None or earlier.stays:
+            self.results[result.id] = result
+        elif not result.stays:
+            self.duplicates += 1
+
+    def add_skipped(self, letter: SkippedLetter) -> None:
+        self.skipped[letter.id] = letter
+
+    def describe_unstored(self) -> list[str]:
+        """Return a line for each dead letter that was not stored."""
+        rows: list[tuple[str, str, str, str]] = [
+            (item.result, item.id, item.key, _EXPLANATIONS.get(item.result, item.reason))
+            for item in self.results.values()
+            if item.result not in ("stored", "skipped")
+        ]
+        rows += [("skipped", item.id, item.key, _SKIP_REASONS[item.reason]) for item in self.skipped.values()]
+        return [escape_line(f"{result} {id_} {format_key(key)}: {_one_line(why)}") for result, id_, key, why in rows]
 
 
 @dead_letters.command()
@@ -346,7 +368,7 @@ def _all_ids(client: Client) -> Iterator[Sequence[str]]:
     """
     remaining = client.admin.queue().dead_letters or 0
     # A refused write costs several calls to the store, so a full page would time out if the store is far away.
-    page_size = PageSize(start=50, minimum=10, maximum=_MAX_DEAD_LETTERS, target_s=10)
+    page_size = PageSize(start=50, minimum=10, maximum=_MAX_DEAD_LETTERS, target_s=10, max_latency_s=20)
     seen: set[tuple[str, str]] = set()
     while True:
         page = client.admin.dead_letters(page_size.limit)

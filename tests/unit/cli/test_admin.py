@@ -77,6 +77,18 @@ def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
     assert len(node.requests) == 6
 
 
+def test_a_page_of_duplicates_hides_no_dead_letters(node: FakeNode) -> None:
+    """After a worker's crash, the queue can have letters twice. They count once."""
+    responses = [data_response(QUEUE | {"dead_letters": 3})]
+    for key in "aab":
+        responses.append(data_response([LETTER | {"id": key, "key": key}]))
+        responses.append(data_response({"replayed": 1, "results": [{"id": key, "key": key, "result": "stored"}]}))
+
+    node.respond_with(*responses, data_response([]))
+    assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 2\n"
+    assert len(node.requests) == 8
+
+
 def test_a_missing_dead_letter_has_the_exit_code_of_a_missing_key(node: FakeNode) -> None:
     """An id that is given twice counts once."""
     node.respond_with(data_response({"discarded": 1}))

@@ -44,6 +44,8 @@ import { decode, hexDump } from "./value.js";
 const LIMIT = 1000;
 const PREVIEW_CHARACTERS = 20_000;
 const MAX_LISTED_KEYS = 10;
+/** The node searches, moves and removes letters one by one, and each of these steps may take 30 seconds. */
+const ACTION_TIMEOUT_MS = 120_000;
 /** @type {Record<string, string>} */
 const SKIP_REASONS = {
   deleted: "The key was deleted since.",
@@ -279,7 +281,7 @@ async function send(action, body) {
 async function sendNow(action, body) {
   try {
     const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin" });
+    const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin", timeoutMs: ACTION_TIMEOUT_MS });
     await listDeadLetters();
     byId("reload-letters").focus(); // the button that was pressed is gone
     return data;
