@@ -6,7 +6,8 @@ A node takes an empty queue for proof that the store has all accepted writes, so
   250 ms, RabbitMQ reports 0 and 0 without an error (`stat` in its `rabbit_quorum_queue.erl`). So only other counts are
   real. A leader that is cut off from the majority still gives its last counts.
 * A confirmed message proves that the broker reaches a majority, and that the queue has the message.
-* An empty `basic.get` is committed like a message, and proves that nothing waits. It says nothing about consumers.
+* An empty `basic.get` is committed like a message, and proves that nothing waits. It says nothing about consumers. A
+  message that it has fetched counts as one more consumer until it is settled.
 * The replies of the consumers prove what each holds (`unacked`). If as many reply as the queue has counted, and each
   has been subscribed since before that count, then no other consumer holds anything. Otherwise see `silence`.
 """
@@ -34,8 +35,6 @@ _ZEROS: Final = QueueCounts(0, 0)
 _ATTEMPTS: Final = 5
 _MAX_RETRY_DELAY_S: Final = 0.02
 _GET_TIMEOUT_S: Final = 1.0
-_MAX_FETCHED: Final = 10
-"""A ping that waits behind more messages than this is left to the workers, which those messages need anyway."""
 _RECENT_S: Final = 1.0
 """Within this time, a request that finds the same consumers as the last one does not wait for the lost ones again."""
 _EMPTY_VALID_S: Final = 1.0
@@ -138,35 +137,31 @@ class QueueCounter:
     async def _prove_no_writes(self) -> None:
         """Return if "writes" really has neither messages nor consumers.
 
-        While a ping waits in the queue, zeros cannot be its real counts. So this adds a ping, counts, and takes it out.
+        While a ping waits in the queue, zeros cannot be its real counts. So this adds a ping, counts, and fetches one
+        message. Other processes may do the same, but none fetches more messages than it has added.
         """
         name = self._settings.queue("writes")
         async with self._ping_lock:
             try:
-                ping_id = await self._publisher.ping(name)
+                await self._publisher.ping(name)
             except UnavailableError as error:
                 raise _no_leader_error(name, f": {error}") from error
 
             counts = await self._connection.inspect(name)
-            has_found_ping = await self._remove_pings(name, until_id=ping_id)
-        if counts != QueueCounts(waiting=1, consumers=0) or not has_found_ping:
+            has_removed_ping = await self._remove_ping(name)
+        if counts != QueueCounts(waiting=1, consumers=0) or not has_removed_ping:
             raise _CountsChangedError
 
-    async def _remove_pings(self, name: str, *, until_id: str) -> bool:
-        """Take pings out of a queue, up to the one with this id. Return True if that one was found."""
-        writes: list[AbstractIncomingMessage] = []
-        is_found = False
+    async def _remove_ping(self, name: str) -> bool:
+        """Remove the first message and return True, if it is a ping. A ping behind a write is left to the workers."""
         with translate_errors("not-applied"):
-            while not is_found and len(writes) < _MAX_FETCHED and (message := await self._get(name)):
-                is_found = message.message_id == until_id
-                if message.body == PING:
-                    await message.ack()
-                else:
-                    writes.append(message)
+            message = await self._get(name)
+            if message is None:
+                return False
 
-            for write in writes:
-                await write.nack()
-        return is_found
+            is_ping = message.body == PING
+            await (message.ack() if is_ping else message.nack())
+            return is_ping
 
     async def _get(self, name: str) -> AbstractIncomingMessage | None:
         """Take a message. Each queue has its own channel for that, because a queue without a leader blocks it."""

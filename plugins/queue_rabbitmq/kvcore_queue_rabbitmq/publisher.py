@@ -143,11 +143,9 @@ class Publisher:
         with translate_errors("unknown"):
             await message.ack()
 
-    async def ping(self, queue: str, *, mandatory: bool = True) -> str:
-        """Publish a `PING`, and return its id. If `mandatory`, fail if the queue is missing."""
-        message_id = secrets.token_hex(12)
-        await self._publish(queue, PING, mandatory=mandatory, message_id=message_id)
-        return message_id
+    async def ping(self, queue: str, *, mandatory: bool = True) -> None:
+        """Publish a `PING`. If `mandatory`, fail if the queue is missing."""
+        await self._publish(queue, PING, mandatory=mandatory)
 
     @property
     def has_recent_confirm(self) -> bool:
