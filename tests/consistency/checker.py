@@ -21,6 +21,7 @@ To record a history:
 * Record all attempts with one idempotency key as one write, and a deletion by prefix as a delete of each key.
 * Record a transaction key by key. Its reads are snapshots. A write that depends on the old value, such as a patch, has
   at least the condition "any", which always holds.
+* Record a listing with `listing_as_reads`.
 * Leave out reads that failed. End with a final read of each key, when the queue is empty.
 * Move on to new keys after about 10,000 operations on each, since the memory grows with the square of that number.
 """
@@ -31,7 +32,7 @@ import math
 import operator
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Literal
@@ -80,6 +81,16 @@ class Read:
 
 
 Operation = Write | Read
+
+
+def listing_as_reads(
+    listed: Mapping[str, tuple[Hashable, str]], keys: Iterable[str], *, start: float, end: float, note: str
+) -> list[Read]:
+    """Return a no-cache read of each of `keys`, given the value and ETag of each key that a listing has returned."""
+    found = {key: listed.get(key, (None, None)) for key in keys}
+    return [
+        Read(key=key, start=start, end=end, value=value, etag=etag, note=note) for key, (value, etag) in found.items()
+    ]
 
 
 @dataclass(frozen=True, slots=True)

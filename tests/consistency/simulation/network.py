@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
@@ -194,5 +194,9 @@ class QueueLink(Link):
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         if self.crashed or self.outage:
             raise UnavailableError("connection refused", outcome="not-applied")
-        async with self.backend.consume(channel, limit) as deliveries:
+        async with self.subscribe(channel, limit) as deliveries:
             yield _Deliveries(self, channel, deliveries)
+
+    def subscribe(self, channel: Channel, limit: int) -> AbstractAsyncContextManager[AsyncIterator[Delivery]]:
+        """Return the server's side of `consume`."""
+        return self.backend.consume(channel, limit)

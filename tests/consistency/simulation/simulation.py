@@ -4,13 +4,15 @@ A seed decides everything, including which faults and operations a run has at al
 that an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go
 on for longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
 
-Even seeds add transactions: on the keys of the other writes, and in one of `tests.consistency.workloads`.
+Even seeds add transactions: on the keys of the other writes, and in one of `tests.consistency.workloads`. Two of
+three seeds add listings.
 
 Beside the history, a run checks that an idempotency key serves one request, that a condition waits for a queued
 version, that no lease outlives its attempt while the cache is reachable, that no pin stays, and that only a fault makes
 a transaction fail with 503.
 
-In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
+In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`. In
+others, the queue answers like RabbitMQ, and loses its leader or a worker's machine: see `broker`.
 
 `retention` simulates expiry and the purge, `near_cache` the clients' near cache, `history` versions and undo, and
 `repairs` a restored store and faults of the repairer. Not simulated: HTTP, and a queue that loses confirmed data.
@@ -56,8 +58,9 @@ from kvcore.registry import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
-from tests.consistency.checker import Operation, Read, ReadMode, Result, Write, check
+from tests.consistency.checker import Operation, Read, ReadMode, Result, Write, check, listing_as_reads
 from tests.consistency.history import HISTORY_PREFIX
+from tests.consistency.simulation.broker import Broker, BrokerLink, simulated_plugin
 from tests.consistency.simulation.failover import CacheServer, StoreServers, TimelineCacheLink, TimelineStoreLink
 from tests.consistency.simulation.network import (
     Link,
@@ -85,6 +88,7 @@ _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "w
 """With only these, the checker runs in its strict mode."""
 _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
 _FAILOVERS = ("failover", "former primary")
+_BROKER_FAULTS = ("no leader", "lost worker")
 _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
@@ -163,7 +167,7 @@ class Run:
     @property
     def has_faults(self) -> bool:
         """Whether a fault is more than benign."""
-        return any(fault in _FAULTS + _FAILOVERS for fault in self.faults)
+        return any(fault in _FAULTS + _FAILOVERS + _BROKER_FAULTS for fault in self.faults)
 
 
 @dataclass
@@ -201,7 +205,10 @@ class SimulatedCluster:
         self.queue = MemoryQueue(MemoryQueueSettings())
         self.store = MemoryStore(now_ms=self.build_clock("store"))
         self.network = Network(rng, {}, self._on_call)
+        self.broker = None if set(_BROKER_FAULTS).isdisjoint(run.faults) else Broker(self.queue, self.network)
         self.processes: dict[str, _Process] = {}
+        self.values: dict[tuple[str, Version], bytes | None] = {}
+        """What the store has had for each key and version, because a listing returns only versions."""
         self._stored: dict[str, bytes | None] = {}
         self._leased_at: dict[tuple[str, Lease], float] = {}
         self._stored_at_reserve: dict[tuple[str, str], Version] = {}
@@ -228,7 +235,10 @@ class SimulatedCluster:
         if method in ("apply", "transact"):
             # These reads tell the checker exactly when a value was stored.
             for key, entry in zip(self.keys, run_sync(self.store.get(self.keys)), strict=True):
-                if entry is not None and entry.value != self._stored.get(key):
+                if entry is None:
+                    continue
+                self.values[key, entry.version] = entry.value
+                if entry.value != self._stored.get(key):
                     self._stored[key] = entry.value
                     self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, mode="store"))
         elif method == "refresh":
@@ -272,7 +282,7 @@ class SimulatedCluster:
     def _create_links(self, name: str) -> dict[Kind, Link]:
         return {
             "cache": Link(name, self.cache, self.network),
-            "queue": QueueLink(name, self.queue, self.network),
+            "queue": BrokerLink(name, self.broker) if self.broker else QueueLink(name, self.queue, self.network),
             "store": StoreLink(name, self.store, self.network),
         }
 
@@ -309,13 +319,9 @@ class SimulatedCluster:
         if fault == "eviction":
             await self.evict(rng.choice(self.keys))
         elif fault in ("cache loss", "checkpoint loss"):
-            self.run.events.append((self.now(), fault))
-            await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
-            if fault == "cache loss":
-                for key in list(self.cache._pinned):
-                    await self.evict(key)
-                await self.cache.clear()
-                self.cache._gap = rng.randbytes(4).hex()
+            await self._damage_cache(fault)
+        elif fault in _BROKER_FAULTS:
+            await self._lose_machine(fault, duration_s)
         elif fault == "partition":
             kind, outage = rng.choice(("cache", *KINDS)), rng.choice(get_args(Outage))
             links = [process.links[kind] for process in self.processes.values() if rng.random() < 0.5]
@@ -332,6 +338,38 @@ class SimulatedCluster:
             process.crash()
             await asyncio.sleep(duration_s)
             await self.start(process.name).ready.wait()
+
+    async def _damage_cache(self, fault: str) -> None:
+        self.run.events.append((self.now(), fault))
+        await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
+        if fault == "cache loss":
+            for key in list(self.cache._pinned):
+                await self.evict(key)
+            await self.cache.clear()
+            self.cache._gap = self.rng.randbytes(4).hex()
+
+    async def _lose_machine(self, fault: str, duration_s: float) -> None:
+        """Lose the queue's leader or a worker, mostly together with the cache. The worker's machine may stay away."""
+        assert self.broker is not None
+        if self.rng.random() < 0.8:
+            await self._damage_cache("cache loss")
+
+        if fault == "no leader":
+            self.run.events.append((self.now(), fault, duration_s))
+            self.run.counts["losses of the queue's leader"] += 1
+            self.broker.has_leader.clear()
+            await asyncio.sleep(duration_s)
+            self.broker.has_leader.set()
+        elif workers := self.running("worker"):
+            worker = self.rng.choice(workers)
+            self.run.events.append((self.now(), fault, worker.name))
+            self.run.counts["lost workers"] += 1
+            worker.links["queue"].is_lost = True
+            worker.crash()
+            await asyncio.sleep(duration_s)
+            if self.rng.random() < 0.5:
+                self.broker.lost_consumers.clear()
+            await self.start(worker.name).ready.wait()
 
     def set_rates(self) -> None:
         faults = self.run.faults
@@ -431,6 +469,8 @@ class _Clients:
             operation, key = rng.choice(self.cluster.run.operations), rng.choice(self.cluster.keys)
             if operation in ("cached", "no-cache"):
                 await self.read([key], "cached" if operation == "cached" else "no-cache")
+            elif operation == "listing":
+                await self._list(key[:2])
             elif operation == "transaction":
                 self.history.extend(await record_transaction(self.transactions, self.cluster.keys, bytes))
             elif operation == "reuse":
@@ -478,6 +518,31 @@ class _Clients:
                 read = replace(read, value=result.entry.value, etag=result.entry.version)
                 self.etags[key].append(result.entry.version)
             self.history.append(replace(read, mode="unconfirmed") if result.cache == "unconfirmed" else read)
+
+    async def _list(self, prefix: str) -> None:
+        """List a prefix, with each page from any node."""
+        start, limit = self.now(), self.rng.choice((1, 10))
+        items: list[tuple[str, Version]] = []
+        after = None
+        while True:
+            node = await self._node()
+            try:
+                page = await node.service.scan(prefix, after=after, limit=limit)
+            except UnavailableError:
+                self.counts["listings, failed"] += 1
+                return
+            if node.crashed:
+                return
+            items += [(item.key, item.version) for item in page.items]
+            if (after := page.after) is None:
+                break
+
+        self.counts["listings, ok"] += 1
+        listed = {key: (self.cluster.values.get((key, version), "never stored"), version) for key, version in items}
+        if [key for key, _ in items] != sorted(listed):
+            self.violations.append(f"a listing repeats a key, or is out of order: {items}")
+        keys = [key for key in self.cluster.keys if key.startswith(prefix)]
+        self.history += listing_as_reads(listed, keys, start=start, end=self.now(), note="listing")
 
     def _build_write(self, key: str, operation: str, *, is_idempotent: bool) -> plugin.Write:
         rng, name = self.rng, b"%d" % next(self.numbers)
@@ -661,7 +726,7 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
         busy_s += 1.5 * LOCK_TTL_S * (run.workload == "locks")
         activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
     for fault, injected in cluster.plan_faults(busy_s):
-        activities.append(clients.work_after(injected) if fault in _FAILOVERS else injected)
+        activities.append(clients.work_after(injected) if fault in _FAILOVERS + _BROKER_FAULTS else injected)
     await asyncio.gather(*activities)
 
     await cluster.end_faults()
@@ -728,8 +793,12 @@ def simulate(
     if not operations and seed % 2 == 0:
         run.operations = [*run.operations, *["transaction"] * rng.randint(1, 4)]
         run.workload = workload or rng.choice(list(WORKLOADS))
+    if not operations and seed % 3 != 1:
+        run.operations = [*run.operations, "listing"]
     if not faults and run.has_faults and seed % 5 < len(_FAILOVERS):
         run.faults = [*run.faults, _FAILOVERS[seed % 5]]
+    if not faults and run.has_faults and seed % 7 < 3:
+        run.faults = [*run.faults, *rng.sample(_BROKER_FAULTS, rng.randint(1, 2))]
     return run_scenario(rng, run, cluster_for(run), _check_histories)
 
 
@@ -757,6 +826,7 @@ def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: 
         patch.object(tier, "CircuitBreaker", create_breaker),
         patch("time.time", lambda: EPOCH_MS / 1000 + loop.time()),
         patch("secrets.randbits", rng.getrandbits),
+        simulated_plugin(loop.time, rng),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
         runner.run(_main(rng, run, cluster_type, scenario))

@@ -20,6 +20,8 @@ from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation, pending
 from kvcore.node.writes.backlog import Backlog
 from kvcore_cache_memory.cache import MemoryCache
+from kvcore_queue_rabbitmq.counts import QueueCounter
+from kvcore_queue_rabbitmq.silence import SilentConsumers
 from tests.consistency.simulation.failover import CacheServer
 from tests.consistency.simulation.simulation import simulate
 
@@ -151,6 +153,29 @@ def test_with_a_gap_that_is_closed_too_early(monkeypatch: pytest.MonkeyPatch) ->
     """The run fails if the drain ignores the writes that workers hold."""
     monkeypatch.setattr("kvcore.node.writes.drain._holds_writes_until", lambda stats, until_ms: False)
     assert_checker_fails(monkeypatch, ["backlog", "cache loss"], ["accepted", "present", "no-cache"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", ["listing", "present"])
+def test_with_zeros_as_an_answer(monkeypatch: pytest.MonkeyPatch, operation: str) -> None:
+    """The checker fails if the RabbitMQ plugin takes the zeros of a queue without a leader for its counts."""
+    monkeypatch.setattr(QueueCounter, "_prove_no_writes", do_nothing)
+    assert_checker_fails(monkeypatch, ["backlog", "no leader"], ["accepted", operation])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_lost", "message"), [(True, "no order"), (False, "did not recover")])
+def test_without_a_timeout_for_silent_workers(monkeypatch: pytest.MonkeyPatch, is_lost: bool, message: str) -> None:
+    """The run fails if the RabbitMQ plugin gives up a silent worker at once, or never."""
+    monkeypatch.setattr(SilentConsumers, "are_lost", lambda self, silent, *arguments: is_lost or not silent)
+    assert_checker_fails(monkeypatch, ["backlog", "lost worker"], ["accepted", "listing"], (message,))
+
+
+@pytest.mark.slow
+def test_with_listings_that_skip_the_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checker fails if a listing does not store the accepted writes first."""
+    monkeypatch.setattr(Backlog, "store_page", do_nothing)
+    assert_checker_fails(monkeypatch, ["backlog"], ["accepted", "listing"])
 
 
 @pytest.mark.slow
