@@ -13,7 +13,7 @@ from typing import Final
 from kvcore.client import AsyncClient, Retries
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.model import Ack
-from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write
+from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, listing_as_reads
 from tests.support.connection import Connection, NoResponseError, Response
 
 NO_CACHE: Final = {"Cache-Control": "no-cache"}
@@ -54,7 +54,7 @@ class Recorder(Connection):
 
     async def write(
         self, method: str, key: str, *, ack: str = "stored", condition: Condition | None = None, etag: str | None = None
-    ) -> None:
+    ) -> Write:
         """PUT a new value, or DELETE the key. `etag` belongs to the condition "match"."""
         value = secrets.token_hex(6) if method == "PUT" else None
         headers = {"Content-Type": "application/json"}
@@ -76,6 +76,21 @@ class Recorder(Connection):
             note=f"{self._name}: {response and response.status}",
         )
         self._history.append(write)
+        return write
+
+    async def list_keys(self, prefix: str, keys: Sequence[str]) -> bool:
+        """List a prefix that fits into one page, as a read of each of `keys`. Return False if that fails."""
+        start = time.monotonic()
+        result, response = await self._send("GET", f"/keys?prefix={prefix}&values=true&limit=1000", {}, b"")
+        if response is None or result != "ok":
+            return False
+
+        assert response.document["cursor"] is None, response
+        listed = {item["key"]: (item["value"], item["version"]) for item in response.document["data"]}
+        self._history += listing_as_reads(
+            listed, keys, start=start, end=time.monotonic(), note=f"{self._name}: listing"
+        )
+        return True
 
     async def delete_prefix(self, prefix: str, keys: Sequence[str]) -> None:
         """Delete a prefix. `keys` are all keys that have it, and fit into one page."""

@@ -1,0 +1,94 @@
+"""The service survives the loss of any of three machines."""
+
+import secrets
+import subprocess
+import sys
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from deploy.servers import RabbitCluster, RedisServers, database_class
+from kvcore.client import Client, Retries
+from kvcore.errors import UnavailableError
+from tests.consistency.machines.cluster import Fault, Machines
+from tests.consistency.machines.network import can_create_namespaces
+from tests.support.fixtures import required
+
+pytestmark = [pytest.mark.slow, pytest.mark.servers]
+
+PATIENT = Retries(tries=1000, deadline_s=90, max_delay_s=0.5)
+
+
+@pytest.fixture
+def machines(redis_servers, rabbitmq_cluster, database):
+    machines = Machines(redis_servers, rabbitmq_cluster, database, name=f"machines{secrets.token_hex(4)}")
+    try:
+        with machines.running():
+            yield machines
+    finally:
+        redis_servers.restore()
+        rabbitmq_cluster.restore()
+
+
+def test_transactions_and_listings_work_while_a_dead_machine_stays_away(machines):
+    """The queue is empty, but RabbitMQ goes on counting the consumer of the dead machine."""
+    lost = machines.choose("master")
+    first, second = (machine.node.url for machine in machines.all if machine is not lost)
+    with Client(first, retries=PATIENT) as client, Client(second, retries=PATIENT) as other:
+        assert client.increment("count").json() == 1
+
+        lost.fail("kill")
+
+        assert client.increment("count").json() == 2
+        assert [listed.key for listed in other.keys("")] == ["count"]
+
+
+def test_a_decrement_sees_a_queued_put_while_the_queue_has_no_leader(machines):
+    """The machine with the Redis master and the queue's leader hangs, so RabbitMQ reports an empty queue."""
+    lost = machines.choose("both")
+    node = next(machine.node for machine in machines.all if machine is not lost)
+    with Client(node.url, retries=PATIENT) as client, Client(node.url, retries=Retries(tries=1)) as impatient:
+        client.put("stock", 10, ack="stored")
+        assert client.increment("stock", 0).json() == 10
+        for worker in machines.service.workers:
+            worker.stop()
+        assert not client.put("stock", 100).stored
+
+        lost.fail("pause")
+
+        for _ in range(4):  # no worker runs, so every decrement that is served would miss the put
+            with pytest.raises(UnavailableError):
+                impatient.increment("stock", -1)
+        machines.restore()
+        assert client.increment("stock", -1).json() == 99
+
+
+def check_losses(fault, *arguments):
+    """Run the command, which has servers of its own, and fail if it finds a violation."""
+    for kind in (RedisServers, RabbitCluster, database_class()):
+        required(kind.check_installed)
+    if fault == "cut" and not can_create_namespaces():
+        pytest.skip("needs iproute2, and the right to create network namespaces, which most containers lack")
+
+    command = [sys.executable, "-m", "tests.consistency.machines", "--faults", fault, *arguments]
+    assert subprocess.run(command, cwd=Path(__file__).parents[3], check=False).returncode == 0
+
+
+@pytest.mark.timeout(900)  # each of four rounds waits for the timeouts of RabbitMQ
+@pytest.mark.parametrize("fault", get_args(Fault))
+def test_a_machine_stays_away(fault):
+    """All requests work again without the machine, whichever roles it had, and no guarantee is broken."""
+    check_losses(fault)
+
+
+@pytest.mark.parametrize("fault", get_args(Fault))
+def test_a_machine_returns_soon(fault):
+    """No guarantee is broken if the machine is back before the others have given it up."""
+    check_losses(fault, "--roles", "both", "--return-after", "6")
+
+
+@pytest.mark.timeout(900)  # the defaults of RabbitMQ are a minute each
+def test_with_default_timeouts():
+    """By default, kvcore waits for longer than RabbitMQ holds the writes of a lost worker."""
+    check_losses("pause", "--roles", "both", "--default-timeouts")
