@@ -117,7 +117,8 @@ class Postgres:
         self._server.execute("DROP DATABASE IF EXISTS kvcore WITH (FORCE)")
 
     def damage(self) -> None:
-        self._server.execute("UPDATE kvcore_entries SET value = 'garbage' WHERE value IS NOT NULL", database="kvcore")
+        statement = "UPDATE kvcore_entries SET value = 'garbage' WHERE value IS NOT NULL"
+        self._server.execute_on(self._server.primary, statement, database="kvcore")
 
     def restore(self, variables: dict[str, str]) -> Result:
         self._run_guide("createdb")
