@@ -305,9 +305,12 @@ def test_the_check_under_systemd_has_the_settings_of_the_units() -> None:
     unit = dict(re.findall(r"(?m)^(\w+)=(.*)$", (ROOT / "deploy/systemd/common.conf").read_text(encoding="utf-8")))
     config = unit["Environment"].removeprefix("KVCORE_CONFIG=")
 
-    commands = re.findall(r"(?m)^[^`\n]*config check[^&\n]*\w", DOCUMENTS["docs/deploy/bare-machines.md"])
+    commands = re.findall(
+        r"(?m)^runuser[^`\n]*(?:doctor|config check)[^&\n]*\w", DOCUMENTS["docs/deploy/bare-machines.md"]
+    )
 
-    assert commands == [f"runuser -u {unit['User']} -- /opt/kvcore/bin/kvctl config check --config {config}"] * 2
+    kvctl = f"runuser -u {unit['User']} -- /opt/kvcore/bin/kvctl"
+    assert commands == [f"{kvctl} {command} --config {config}" for command in ("doctor", "config check")]
 
 
 @pytest.mark.parametrize(
