@@ -1,6 +1,7 @@
 """Operations for administrators: the state of the queue, dead letters, and clearing the cache."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, cast
@@ -19,6 +20,8 @@ from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import Replayed, SkippedLetter, SkipReason
+
+logger = logging.getLogger(__name__)
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
@@ -156,11 +159,14 @@ class Administration:
         # The letters leave the queue last, so that a request which is repeated after an outage reports them all.
         results = [replay.results[letter_id] for letter_id in dict.fromkeys(ids) if letter_id in replay.results]
         finished = [result.id for result in results if not result.stays]
-        with outcome_unknown_if(bool(finished)):
-            if reasons:
-                await queue.guarded("move", backend.move_to_end, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(reasons)
-            if finished:
+        if finished:
+            with outcome_unknown_if(may_have_applied=True):
                 await self.discard(finished)
+        if reasons:
+            try:
+                await queue.guarded("move", backend.move_to_end, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(reasons)
+            except UnavailableError as error:  # these letters stay in any case, and the caller needs the results
+                logger.warning("could not move dead letters to the end of their queue: %s", error)
 
         skipped = [
             SkippedLetter(result.id, result.key, cast("SkipReason", result.reason))

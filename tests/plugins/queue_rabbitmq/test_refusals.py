@@ -6,12 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from unittest.mock import AsyncMock
 
 import aio_pika
-import aiormq
 import pytest
 from aio_pika.abc import AbstractChannel
-from aio_pika.exceptions import DeliveryError
 from msgspec.structs import replace
-from pamqp.commands import Basic
 
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.testing.waiting import eventually
@@ -116,7 +113,7 @@ async def test_a_message_whose_move_is_refused_stays(
 async def test_a_dead_letter_stays_if_its_move_is_refused(queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     """The original is removed only after RabbitMQ has confirmed the copy."""
     await queue.session.publisher.dead_letter([("letter", pack(mutations(1)), "for a test")])
-    monkeypatch.setattr(aiormq.Channel, "basic_publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
+    monkeypatch.setattr(queue.session.publisher, "dead_letter", AsyncMock(side_effect=UnavailableError("full")))
 
     with pytest.raises(UnavailableError):
         await queue.move_to_end({"letter": "a new reason"})

@@ -2,11 +2,12 @@
 
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvcore.backends.queue import DeadLetter
-from kvcore.errors import DamagedStoreError, KvcoreError, RejectedByStoreError, UnavailableError
+from kvcore.errors import DamagedStoreError, KvcoreError, OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
 from tests.unit.http.test_deleted_keys import add_letter
 from tests.unit.http.test_history import Api, open_api
@@ -123,6 +124,16 @@ async def test_an_outage_is_no_refusal(api: Api) -> None:
     response = await api.send("POST", "/admin/dead-letters/replay", ids=ids)
     assert response.status_code == 503
     assert await list_letters(api) == {"a": "refused", "b": "refused"}
+
+
+async def test_a_full_queue_blocks_no_letter(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It cannot take a refused letter at its end, so that letter stays where it is."""
+    monkeypatch.setattr(api.node.tiers["queue"].backend, "move_to_end", AsyncMock(side_effect=OverloadedError("full")))
+    ids = [add_letter(api, "bad", b"13"), add_letter(api, "good")]
+    refuse_value(api, b"13", RejectedByStoreError("unlucky"))
+
+    assert [result.split()[0] for result in await replay(api, ids)] == ["refused", "stored"]
+    assert list(await list_letters(api)) == ["bad"]
 
 
 async def test_a_letter_is_found_behind_a_thousand_others(api: Api) -> None:
