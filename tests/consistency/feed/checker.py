@@ -1,7 +1,8 @@
 """Compares what watchers saw with what the store holds.
 
 A run has rounds. Each round writes keys of its own during one fault, and then compares them. The same watchers follow
-all rounds, and two more join in each. At the end, all keys are compared again.
+all rounds, and two more join in each. At the end, all keys are compared again. All the time, the watchers that get
+values check that their copy is a moment whenever `more` is false, and that no key arrives before an earlier commit.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, Final
 from kvcore.testing.waiting import eventually
 from tests.consistency.feed.database import Sql
 from tests.consistency.feed.watchers import State, Totals, Watcher
-from tests.consistency.feed.writers import write
+from tests.consistency.feed.writers import write, write_related_keys
 
 _PREFIXES: Final = ("feed-check/a/", "feed-check/b/")
 _WRITERS: Final = 6
@@ -78,6 +79,7 @@ class Checker:
         work = [
             write(self._nodes(n), prefixes, self._child_random(), self.totals.counts, stop) for n in range(_WRITERS)
         ]
+        work += [write_related_keys(self._nodes(n), prefixes[n], self._child_random(), stop) for n in range(2)]
         if self.sql.is_postgresql:
             work.append(self._write_with_sql(prefixes, self._child_random(), stop))
         async with _background_tasks(work) as writers:

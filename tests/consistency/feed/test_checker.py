@@ -47,12 +47,14 @@ $$;
 
 @pytest.mark.timeout(900)
 async def test_watchers_miss_nothing_during_faults(fault_topology: Topology, seed: int) -> None:
-    """Every watcher ends with what the store holds, and never sees a version go back."""
+    """Every watcher ends with what the store holds. None sees a version go back, or half of a transaction."""
     checker = Checker(fault_topology.urls, Sql(fault_topology.database, fault_topology.database_name), Random(seed))
     faults = (node_killed, worker_killed, redis_master_killed, rabbitmq_leader_paused, database_killed)
     await checker.run(partial(inject, fault_topology, fault, checker.totals.faults, duration_s=1) for fault in faults)
     print(checker.totals)
     assert checker.totals.violations == []
+    assert checker.totals.counts["checks of a moment"]
+    assert checker.totals.counts["checks of the order"]
 
 
 @pytest.fixture

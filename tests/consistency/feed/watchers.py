@@ -37,16 +37,19 @@ class Totals:
     missed: set[str] = field(default_factory=set)
     regressions: set[str] = field(default_factory=set)
     wrong: set[str] = field(default_factory=set)
+    split: set[str] = field(default_factory=set)
+    early: set[str] = field(default_factory=set)
 
     @property
     def violations(self) -> list[str]:
         """Every broken guarantee."""
-        return sorted(self.missed | self.regressions | self.wrong)
+        return sorted(self.missed | self.regressions | self.wrong | self.split | self.early)
 
     def __str__(self) -> str:
         rows = [*sorted(self.counts.items()), ("faults", self.faults.total())]
         rows += [(f"  {name}", count) for name, count in sorted(self.faults.items())]
         rows += [("missed", len(self.missed)), ("gone back", len(self.regressions)), ("wrong", len(self.wrong))]
+        rows += [("split transactions", len(self.split)), ("out of order", len(self.early))]
         return "\n".join([*self.violations[:20], *(f"{name:36}{count:12,}" for name, count in rows)])
 
 
@@ -75,6 +78,7 @@ class Watcher:
 
     def __post_init__(self) -> None:
         self._copy: dict[str, State] = {}
+        self._balances: dict[str, int] = {}
         self._start = self.cursor
 
     async def follow(self, urls: Sequence[str]) -> None:
@@ -164,10 +168,21 @@ class Watcher:
         self.cursor = cursor
         self.totals.counts["events"] += 1
 
+        # These are the keys of `write_related_keys`. A listing, whose cursors have `_`, is in the order of the keys.
+        if self.values and "/account/" in key:
+            self._balances[key] = change["value"]
+        elif self.values and key.endswith("/head") and "_" not in cursor:
+            self.totals.counts["checks of the order"] += 1
+            if change["value"] not in self._copy:
+                self.totals.early.add(f"{self.name} got {key} before {change['value']}")
+
     def _on_heartbeat(self, cursor: str, *, more: bool) -> None:
         self.cursor = cursor
         if not more:
             self.caught_up_at = time.monotonic()
+            self.totals.counts["checks of a moment"] += bool(self._balances)
+            if total := sum(self._balances.values()):
+                self.totals.split.add(f"{self.name} has accounts that add up to {total} at {cursor}")
 
     def _on_problem(self, problem: Mapping[str, Any]) -> None:
         assert problem["status"] == 503, f"{self.name} got {problem} after {self.cursor}"

@@ -47,6 +47,34 @@ async def write(
     counts["writes"] += sum(operation.status is WriteStatus.ACKNOWLEDGED for operation in history.writes)
 
 
+async def write_related_keys(urls: Sequence[str], prefix: str, random: Random, stop: asyncio.Event) -> None:
+    """Write keys that must agree, until `stop` is set. The accounts add up to 0, and the head names a stored item."""
+    with closing(Connection(list(urls))) as connection:
+        while not stop.is_set():
+            source, target = (f"{prefix}account/{number}" for number in random.sample(range(4), 2))
+            amount = random.randint(1, 50)
+            transfer = [
+                {"op": "patch", "key": source, "increment": -amount},
+                {"op": "patch", "key": target, "increment": amount},
+            ]
+            await _transact(connection, transfer)
+
+            item = f"{prefix}item/{random.getrandbits(64):x}"
+            if await _transact(connection, [{"op": "put", "key": item, "value": "item"}]):
+                await _transact(connection, [{"op": "put", "key": f"{prefix}head", "value": item}])
+            await asyncio.sleep(random.uniform(0, 0.1))  # limits the load
+
+
+async def _transact(connection: Connection, operations: Sequence[object]) -> bool:
+    """Return True if the transaction is known to have committed."""
+    body = json.dumps({"atomic": True, "operations": operations}).encode()
+    with suppress(NoResponseError):
+        response = await connection.request("POST", "/batch", {"Content-Type": "application/json"}, body)
+        assert response.status in (200, 503), response
+        return response.status == 200
+    return False
+
+
 async def _batch(connection: Connection, keys: Sequence[str], ack: str, *, value: str) -> int:
     """Return how many writes were acknowledged."""
     body = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key in keys]}).encode()
