@@ -7,7 +7,8 @@ expire, and collects the keys that change. At the end, these keys replace their 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import Final
+from functools import partial
+from typing import IO, Final
 
 import msgspec
 
@@ -116,17 +117,23 @@ class ExportReader:
         has_expired_keys = self._moment is not None and self._moment.has_expired(self._progress.first_expiry)
         return has_expired_keys or self._changed_keys.has_keys
 
-    def finish(self, listing: Iterable[bytes]) -> Iterator[bytes]:
-        """Turn the lines of the listing into those of the export, and yield them in chunks. Count them anew."""
+    def finish(self, listing: IO[bytes]) -> Iterator[bytes]:
+        """Turn the listing into the export, and yield that in chunks of whole lines.
+
+        Even an export of no keys has a chunk, because an empty file would not be valid gzip.
+        """
+        if not self.needs_merge:
+            yield _read_chunk(listing)
+            yield from iter(partial(_read_chunk, listing), b"")
+            return
+
         summary = self._progress.summary
         summary.keys = summary.bytes = 0
-
-        lines = self._changed_keys.merge(listing, self._moment) if self.needs_merge else listing
-        for chunk in _group_lines(lines):
-            data = b"".join(chunk)
-            summary.keys += len(chunk)
-            summary.bytes += len(data)
-            yield data
+        for lines in _group_lines(self._changed_keys.merge(listing, self._moment)):
+            chunk = b"".join(lines)
+            summary.keys += len(lines)
+            summary.bytes += len(chunk)
+            yield chunk
 
     def _list_pages(self) -> Iterator[Page]:
         cursor = self._progress.cursor
@@ -202,8 +209,12 @@ def _report_unreadable(key: str, error: UnreadableValueError | KeyTooLongError) 
     return ChangedKey(key, None, is_unreadable=True)
 
 
+def _read_chunk(listing: IO[bytes]) -> bytes:
+    return listing.read(_CHUNK_BYTES) + listing.readline()
+
+
 def _group_lines(lines: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Yield lists of about `_CHUNK_BYTES`. The last list may be empty, so even an export of no keys is valid gzip."""
+    """Yield lists of about `_CHUNK_BYTES`. The last list may be empty."""
     chunk: list[bytes] = []
     size_bytes = 0
     for line in lines:

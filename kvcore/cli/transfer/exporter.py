@@ -51,7 +51,7 @@ def export(
             reader = ExportReader(client, progress, changed_keys)
             if has_feed:
                 reader.begin_snapshot()
-            reader.read(lambda data: listing.write(_compress(data, ".zst")), on_progress)
+            reader.read(lambda data: listing.write(zstd.compress(data, level=1)), on_progress)
 
             listing.seek(0)
             yield from reader.finish(_decompress(listing, ".zst"))
