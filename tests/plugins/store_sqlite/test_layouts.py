@@ -45,6 +45,7 @@ async def erase(client: httpx.AsyncClient, prefix: str) -> httpx.Response:
     return response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 async def test_an_erasure_is_refused_with_a_remedy_that_works(path: Path, layout: Layout) -> None:
     """The refusal comes before anything is erased, and a client does not repeat the request."""
@@ -116,6 +117,7 @@ async def test_a_repair_refuses_pages_that_it_would_misread(path: Path, layout: 
     assert f"Saved {len(SHOP | LARGE) - 1} keys in {path}, and lost 1" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [16, 20, 55], ids=["page size", "reserved bytes", "auto_vacuum"])
 async def test_a_repair_does_not_believe_a_damaged_header(path: Path, offset: int) -> None:
     """One flipped bit makes the header state another layout."""
