@@ -91,10 +91,13 @@ class MasterMonitor:
         Raises:
             UnavailableError: No usable server is available now.
         """
+        # A call that has to wait needs a check that begins after it. The running check may have asked the Sentinels
+        # before a failover, and then get its reply from a former master that wakes up.
+        waiting_since = -math.inf
         while True:
             master = self._master
             now_s = self._now_s()
-            if master is not None and master.is_checked(now_s):
+            if master is not None and master.is_checked(now_s) and master.checked_at >= waiting_since:
                 break
 
             if master is not None:
@@ -103,6 +106,9 @@ class MasterMonitor:
                 raise UnavailableError(self._reason, outcome="not-applied")
             elif now_s < self._down_until:
                 raise UnavailableError(f"there is no Redis master: {self._reason}", outcome="not-applied")
+
+            if waiting_since == -math.inf:
+                waiting_since = now_s
             await self._attempt_ended.wait()
 
         if now_s < master.usable_at:
@@ -120,6 +126,7 @@ class MasterMonitor:
             await self._tracker.known.wait()
             self._awaits_store = False
 
+        was_slow = False
         while True:
             requested_at = self._now_s()
             try:
@@ -135,7 +142,10 @@ class MasterMonitor:
             # The store waits for the first attempt to read its identity from Redis, even if that has failed.
             self._tracker.compared.set()
 
-            self._failure_count += 1
+            # If only this attempt has taken long, the process may have been paused, and the outage may be over.
+            is_slow = self._now_s() > requested_at + CHECK_VALID_S
+            self._failure_count = 1 if is_slow and not was_slow else self._failure_count + 1
+            was_slow = is_slow
             if self._failure_count > 1 or self.is_unusable:
                 self._down_until = self._now_s() + CHECK_VALID_S
                 self._wake_calls()
@@ -194,18 +204,19 @@ class MasterMonitor:
     async def _check(self, master: Master) -> None:
         """Check the master, and at the same time ask the Sentinels whether it still is the master.
 
-        A timeout is not a failure while the previous check is still valid, because this process or the server may only
-        have been busy.
+        A timeout is not a failure if the previous check was still valid when this one began, because this process or
+        the server may only have been busy or paused.
 
         Raises:
             UnavailableError: The server has failed, or is not the master any more.
         """
+        was_checked = master.is_checked(self._now_s())
         check_error, addresses = await asyncio.gather(
             master.check(), self._find_master_addresses(), return_exceptions=True
         )
 
         if check_error is not None:
-            is_tolerated = is_timeout(check_error.__cause__) and master.is_checked(self._now_s())
+            is_tolerated = is_timeout(check_error.__cause__) and was_checked
             if not is_tolerated:
                 raise check_error
 

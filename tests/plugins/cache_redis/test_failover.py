@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -242,6 +243,44 @@ async def test_a_paused_node_reads_from_a_healthy_master(private_server, make_se
         await pause_process()
         asyncio.get_running_loop().call_later(0.05, private_server.resume)
         assert await cache.read(["key"]) == [OLD]
+        # A new search would wait for every Sentinel that hangs, and so could outlast the deadline of the read.
+        assert (await cache._monitor.master() is master) is (moment != "during an outage")
+
+
+async def test_a_failure_from_before_a_pause_fails_no_call(server, make_settings, monkeypatch):
+    """The search that was running during the pause ends with an outdated error."""
+    check, attempts = Master.check, itertools.count()
+
+    async def fail_twice(master):
+        attempt = next(attempts)
+        if attempt == 1:
+            await pause_process()
+        if attempt < 2:
+            raise UnavailableError("it refuses writes")
+        await check(master)
+
+    monkeypatch.setattr(Master, "check", fail_twice)
+    async with open_redis(make_settings(server)) as cache:
+        assert await cache.read(["unknown"]) == [None]
+
+
+async def test_a_waiting_call_does_not_rely_on_an_earlier_reply_of_the_sentinels(
+    server, private_server, make_settings, monkeypatch
+):
+    """The former master wakes up during a check that has begun before the failover."""
+    async with open_redis(make_settings(private_server)) as cache:
+        await fill(cache, "key", OLD)
+        master = await cache._monitor.master()
+        private_server.pause()
+        master.check_requested.set()
+        await asyncio.sleep(0.1)  # lets the check begin
+
+        successor = AsyncMock(return_value=[Address(server.host, server.port)])
+        monkeypatch.setattr(MasterMonitor, "_find_master_addresses", successor)
+        master.checked_at -= CHECK_VALID_S
+        private_server.resume()
+        with suppress(UnavailableError):  # the new master may have just started anew
+            assert await cache.read(["key"]) != [OLD]
 
 
 async def test_a_call_waits_for_the_first_search_and_its_repetition(server, make_settings, monkeypatch):
