@@ -89,9 +89,15 @@ class Gateway(Protocol):
         """Raise `RequestError` if a key is not valid, or the key or the value is too large for the node or store."""
 
     def count_request(
-        self, kind: RequestKind, grant: Grant | None, address: str, duration_s: float, error: KvcoreError | None
+        self,
+        kind: RequestKind,
+        grant: Grant | None,
+        address: str,
+        duration_s: float,
+        error: KvcoreError | None,
+        count: int = 1,
     ) -> None:
-        """Record a request in the metrics, in the traffic of its token and, with `log.requests`, in the log."""
+        """Record `count` equal requests in the metrics, their token's traffic and, with `log.requests`, the log."""
 
     def count_traffic(self, grant: Grant, count: int) -> None:
         """Record messages that are no requests, such as pings, only in the traffic of their token."""

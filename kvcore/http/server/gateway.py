@@ -151,21 +151,29 @@ class NodeGateway:
             self._limiter.check_token_rate(grant)
 
     def count_request(
-        self, kind: RequestKind, grant: Grant | None, address: str, duration_s: float, error: KvcoreError | None
+        self,
+        kind: RequestKind,
+        grant: Grant | None,
+        address: str,
+        duration_s: float,
+        error: KvcoreError | None,
+        count: int = 1,
     ) -> None:
-        """Record a finished request."""
+        """Record finished requests."""
         operation = _OPERATIONS[kind]
         status = 200 if error is None else problem_response(error).status
-        self._monitor.durations(operation, status).observe(duration_s)
+        self._monitor.durations(operation, status).observe(duration_s, count)
 
         token_name = grant.name if self.needs_token and grant is not None else ""
         if token_name and not isinstance(error, _AddressLimitedError):
-            self._node.token_usage.count_requests(token_name, 1)
+            self._node.token_usage.count_requests(token_name, count)
             if status in REFUSALS:
-                self._node.token_usage.count_refusal(token_name, REFUSALS[status])
+                for _ in range(count):
+                    self._node.token_usage.count_refusal(token_name, REFUSALS[status])
 
         if self._monitor.logs_requests:
-            self._monitor.log(_build_scope(address), "", operation, status, duration_s, token_name)
+            for _ in range(count):
+                self._monitor.log(_build_scope(address), "", operation, status, duration_s, token_name)
 
     def count_traffic(self, grant: Grant, count: int) -> None:
         """Record messages that are no requests."""

@@ -93,10 +93,10 @@ class Histogram:
         """The number of values so far."""
         return sum(self._counts)
 
-    def observe(self, value: float) -> None:
-        """Add a value."""
-        self._counts[bisect_left(self._bounds, value)] += 1
-        self._sum += value
+    def observe(self, value: float, count: int = 1) -> None:
+        """Add a value `count` times."""
+        self._counts[bisect_left(self._bounds, value)] += count
+        self._sum += value * count
 
     def buckets(self) -> dict[float, float]:
         """Return the number of values in each bucket, by the bucket's upper bound. The counts are not cumulative.

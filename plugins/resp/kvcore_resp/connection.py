@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import repeat
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, RequestError, UnauthenticatedError
@@ -34,6 +35,8 @@ _MAX_AUTH_FAILURES: Final = 64
 """Wrong tokens, and other errors before `AUTH`. A valid token does not reset the count, or it would allow guessing."""
 _USUAL_CALL_BYTES: Final = 1024
 """If calls are larger on average, a round parses fewer of them."""
+_UNCOUNTED_GETS: Final = UNCOUNTED_BYTES // (CALL_BYTES + _USUAL_CALL_BYTES)
+"""A run of so many `GET`s fits into `UNCOUNTED_BYTES`, even with the longest keys that a run can have."""
 _LINGER_S: Final = 1.0
 
 
@@ -246,28 +249,41 @@ class Connection(asyncio.Protocol):
             if not self.requester.is_gone:  # otherwise no program can have hidden the error
                 self._server.metrics.count_error(error)
 
-    def take_lone_get(self) -> bytes | None:
-        """Return the key of a lone `GET`, as `rounds` describes it. Then call `reply_to_get` or `keep_get`."""
+    def take_gets(self, max_count: int) -> list[bytes]:
+        """Return the keys of a run of `GET`s: see `rounds`. If there are any, call `reply_to_gets` or `keep_gets`."""
         multi = self.session.state.multi
         if self.calls or multi.is_open or multi.watched:
-            return None
+            return []
 
-        name = self._parser.take_lone_get()
-        if name is not None:
-            self._needs_input = True
-        return name
+        names = self._parser.take_gets(max_count)
+        if names:
+            self._needs_input = not self._parser.buffer
+            if len(names) > _UNCOUNTED_GETS:
+                self._count_gets(names)
+        return names
 
-    def reply_to_get(self, value: bytes | None, grant: Grant, started_at: float, now: float) -> None:
-        """Do what `reply` does, for a lone `GET`."""
-        self._write(encode(value, self.session.state.protocol))
+    def reply_to_gets(self, values: Sequence[bytes | None], now: float) -> None:
+        """Do what `reply` does, for a run of `GET`s. The round counts them as requests."""
+        protocol = self.session.state.protocol
+        count = len(values)
+        self._write(encode(values[0], protocol) if count == 1 else b"".join(map(encode, values, repeat(protocol))))
+        self._call_bytes = 0
         self.waiting_since = now
-        self._server.metrics.commands[b"get"] += 1
-        self._gateway.count_request("read", grant, self.session.address, now - started_at, None)
+        self._server.metrics.commands[b"get"] += count
 
-    def keep_get(self, name: bytes) -> None:
-        """Turn a lone `GET` that has counted for the rate limits into an ordinary call."""
-        self.calls.append(CommandCall(b"get", COMMANDS[b"get"], [b"get", name], len(name), is_admitted=True))
-        self._call_bytes += CALL_BYTES + len(name)
+    def keep_gets(self, names: Sequence[bytes], admitted_count: int) -> None:
+        """Turn a run of `GET`s into ordinary calls. The first `admitted_count` have counted for the rate limits."""
+        get = COMMANDS[b"get"]
+        self.calls += [
+            CommandCall(b"get", get, [b"get", name], len(name), is_admitted=index < admitted_count)
+            for index, name in enumerate(names)
+        ]
+        self._count_gets(names)
+
+    def _count_gets(self, names: Sequence[bytes]) -> None:
+        self._call_bytes = CALL_BYTES * len(names) + sum(map(len, names))
+        if self._call_bytes > UNCOUNTED_BYTES:
+            self._limit_input()
 
     def proceed(self) -> None:
         """Leave the current round. Then join the next round, wait for the client, or close."""

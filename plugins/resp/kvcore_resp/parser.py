@@ -18,11 +18,11 @@ WORD_BYTES: Final = 64
 
 _MAX_EMPTY_LINES: Final = 8
 """Between two commands. Endless empty lines would only waste CPU time."""
+_MIN_LEADING_GETS: Final = 8
+"""Fewer `GET`s before other commands are not worth a round of their own."""
 _match_array: Final = re.compile(rb"\*([1-9][0-9]{0,9})\r\n").match
 _match_bulk: Final = re.compile(rb"\$(0|[1-9][0-9]{0,9})\r\n").match
-_match_lone_get: Final = re.compile(
-    rb"\*2\r\n\$3\r\n(?:GET|get)\r\n\$([1-9][0-9]{0,2})\r\n([ -~]{1,999})\r\n"
-).fullmatch
+_match_get: Final = re.compile(rb"\*2\r\n\$3\r\n(?:GET|get)\r\n\$([1-9][0-9]{0,2})\r\n([ -~]{1,999})\r\n").match
 _match_inline: Final = re.compile(rb"(PING)?\r?\n", re.IGNORECASE).match
 _is_partial_array: Final = re.compile(rb"(?:\*[0-9]{0,10}|P|PI|PIN|PING)?\r?", re.IGNORECASE).fullmatch
 _is_partial_bulk: Final = re.compile(rb"(?:\$[0-9]{0,10}\r?)?").fullmatch
@@ -93,17 +93,29 @@ class Parser:
         self.partial_bytes = self.awaited_bytes = 0
         return command
 
-    def take_lone_get(self) -> bytes | None:
-        """If the whole input is one `GET` of a short key in ASCII, remove the command, and return the key."""
-        match = _match_lone_get(self.buffer)
-        if match is None or self._missing_words or self._empty_lines:
-            return None
+    def take_gets(self, max_count: int) -> list[bytes]:
+        """If the input begins with a run of `GET`s of short keys in ASCII, remove the run, and return its keys."""
+        names: list[bytes] = []
+        if self._missing_words or self._empty_lines:
+            return names
 
-        length, name = match.groups()
-        if int(length) != len(name):
-            return None
-        self.buffer.clear()
-        return name
+        buffer = self.buffer
+        position = 0
+        while match := _match_get(buffer, position):
+            length, name = match.groups()
+            if int(length) != len(name):
+                break
+
+            names.append(name)
+            position = match.end()
+            if position == len(buffer) or len(names) == max_count:
+                del buffer[:position]
+                return names
+
+        if len(names) < _MIN_LEADING_GETS:
+            return []
+        del buffer[:position]
+        return names
 
     def _read_inline(self, max_bytes: int) -> tuple[list[bytes], int] | None:
         if _is_partial_array(self.buffer):

@@ -9,8 +9,9 @@ on keys, as many as can go together.
 
 A connection without a batch, for example because its next command is `KEYS`, gets a task of its own.
 
-Most clients send one `GET`, and wait for its reply. If the cache has the key, such a *lone* `GET` needs no
-`CommandCall` and no `KeyOperation`, which saves half of its CPU time.
+Most clients send one `GET` and wait for its reply, or send a pipeline of `GET`s. Both are a *run* of `GET`s. If the
+cache has all its keys, a run needs no `CommandCall` and no `KeyOperation`, which saves most of its CPU time. After a
+refusal or a miss, or if the values are too large, the run becomes ordinary calls, so it needs no rules of its own.
 """
 
 from __future__ import annotations
@@ -132,7 +133,8 @@ class _Round:
         self._grant = grant
         self._started_at = time.monotonic()
         self._sent_bytes = 0
-        self._gets: list[tuple[Connection, bytes, str]] = []  # with the key as the client and as kvcore name it
+        self._runs: list[tuple[Connection, list[bytes]]] = []  # with the keys as the client names them
+        self._run_keys: list[str] = []  # the keys of all runs, as kvcore names them
         self._reads: list[_Batch] = []
         self._transactions: list[_Batch] = []
 
@@ -144,8 +146,8 @@ class _Round:
         for connection in connections:
             if (is_late and connection.has_backlog) or connection.is_closing:
                 connection.proceed()
-            elif self._grant is not NO_TOKEN and (name := connection.take_lone_get()):
-                self._add_get(connection, name)
+            elif self._grant is not NO_TOKEN and (names := connection.take_gets(max_calls)):
+                self._add_run(connection, names)
             else:
                 connection.read_calls(self._grant, max_calls)
                 self._dispatch(connection)
@@ -157,7 +159,7 @@ class _Round:
             self._start(partial(self._transact_together, batches), [batch.connection for batch in batches])
         if self._reads:
             self._start(self._read_together, [batch.connection for batch in self._reads])
-        if self._gets:
+        if self._runs:
             await self._get_together()
 
     def _dispatch(self, connection: Connection) -> None:
@@ -196,34 +198,73 @@ class _Round:
         connection.task = self._start(work, [connection])
         connection.task.add_done_callback(end)
 
-    def _add_get(self, connection: Connection, name: bytes) -> None:
+    def _add_run(self, connection: Connection, names: list[bytes]) -> None:
         session = connection.session
-        key = session.state.database.prefix + name.decode()
+        keys = self._run_keys
+        start = len(keys)
         try:
-            self._storage.gateway.check_rate(self._grant, session.address)
-            self._grant.check("read", key)
+            for name in names:
+                key = session.state.database.prefix + name.decode()
+                self._storage.gateway.check_rate(self._grant, session.address)
+                self._grant.check("read", key)
+                keys.append(key)
         except KvcoreError as error:
-            connection.keep_get(name)
-            self._finish(connection, [error])
+            admitted_count = len(keys) - start
+            del keys[start:]
+            connection.keep_gets(names, admitted_count)
+            refused = connection.calls[admitted_count]
+            refused.refusal = error.with_traceback(None)
+            refused.runs_alone = True
+            self._dispatch(connection)
         else:
-            self._gets.append((connection, name, key))
+            self._runs.append((connection, names))
 
     async def _get_together(self) -> None:
-        gets, self._gets = self._gets, []
-        hits = await self._storage.service.read_cached([key for _, _, key in gets])
+        runs, self._runs = self._runs, []
+        keys, self._run_keys = self._run_keys, []
+        hits = await self._storage.service.read_cached(keys)
 
         now = time.monotonic()
-        for (connection, name, _), hit in zip(gets, hits, strict=True):
-            value = None if hit is None or hit.entry is None else hit.entry.value
-            size_bytes = len(value or b"")
-            if hit is not None and self._fits(size_bytes):
+        served: dict[str, int] = {}  # the number of `GET`s by address
+        end = 0
+        for connection, names in runs:
+            start, end = end, end + len(names)
+            values = []
+            size_bytes = 0
+            for hit in hits[start:end]:
+                if hit is None:
+                    break
+                value = None if hit.entry is None else hit.entry.value
+                values.append(value)
+                size_bytes += len(value) if value else 0
+
+            is_cached = len(values) == end - start
+            if is_cached and (size_bytes <= SMALL_BYTES or self._fits(size_bytes)):
                 self._sent_bytes += size_bytes
-                connection.reply_to_get(value, self._grant, self._started_at, now)
+                address = connection.session.address
+                served[address] = served.get(address, 0) + end - start
+                connection.reply_to_gets(values, now)
                 connection.proceed()
+                continue
+
+            connection.keep_gets(names, admitted_count=len(names))
+            if connection.is_closing:
+                connection.proceed()
+            elif is_cached and self._is_full:
+                self._start_alone(partial(self._postpone, connection), connection)
             else:
-                connection.keep_get(name)
-                serve = self._postpone if hit is not None and self._is_full else self._execute
-                self._start_alone(partial(serve, connection), connection)
+                self._read_alone(connection)
+
+        for address, count in served.items():
+            self._storage.gateway.count_request("read", self._grant, address, now - self._started_at, None, count=count)
+
+    def _read_alone(self, connection: Connection) -> None:
+        """Serve the next reads of a connection in a task of its own, which may wait for the store or for memory."""
+        operations, _ = connection.session.admit_batch(connection.calls, self._grant)
+        if operations:
+            self._start_batch(_Batch(connection, operations), partial(self._storage.read, operations))
+        else:
+            self._start_alone(partial(self._execute, connection), connection)
 
     async def _read_together(self) -> None:
         batches, self._reads = self._reads, []  # a slow batch must not keep the others in memory

@@ -24,7 +24,7 @@ from deploy.servers.process import ServerProcess, wait_until
 from kvcore.client import Client
 from kvcore_resp.commands import COMMANDS, KeyCommand
 from tests.plugins.resp.lua_programs import generate_script
-from tests.plugins.resp.wire import Wire, Words
+from tests.plugins.resp.wire import Wire, Words, write_tokens
 from tests.support.fixtures import required
 
 KEYS = ["a", "b", "user:1", "user:2", "küche/ö", "", "a*[", "a\r\nb"]
@@ -234,6 +234,10 @@ def kvcore_config(store: str, tmp_path: Path, request: pytest.FixtureRequest) ->
         config["cache"] = {"backend": "none"}
     elif store == "queued":
         config["profile"] = "memory"
+    elif store == "guarded":
+        grants = {"root": (["read", "admin"], ""), "shop": (["read", "write"], "redis/0/shop:")}
+        config["auth"] = {"file": write_tokens(tmp_path / "tokens.toml", **grants)}
+        config["store"] = {"backend": "sqlite", "sqlite": {"path": str(tmp_path / "kv.db")}}
     return config
 
 
@@ -267,6 +271,50 @@ def test_commands_reply_and_write_as_in_redis(
 
     print(f"{len(names)} commands")
     assert COMMANDS.keys() - names == ABOUT_THE_SERVER
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("protocol", [2, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("store", "pipelines"), [("guarded", 30), pytest.param("guarded", 400, marks=pytest.mark.slow)]
+)
+def test_pipelines_of_gets_reply_as_in_redis(
+    kvcore_config: dict[str, Any], kvcore_url: str, redis_port: int, protocol: int, pipelines: int
+) -> None:
+    """They have misses, large values, keys outside of the token's prefix, and other commands between the `GET`s."""
+    rng = random.Random(protocol + pipelines)
+    usual = [f"shop:{number}" for number in range(20)]
+    odd = ["secret", "shop:large", "shop:küche", "shop:" + "k" * 1000, "shop:never"]
+
+    def generate(odd_share: float) -> Words:
+        if rng.random() >= odd_share:
+            return (rng.choice(["GET", "get"]), rng.choice(usual))
+        key = rng.choice(usual)
+        others: list[Words] = [("SET", key, rng.random().hex()), ("DEL", key), ("STRLEN", key), ("GET", f"{key}:new")]
+        return rng.choice([*others, *(("GET", name) for name in odd)])
+
+    def shorten(replies: list[Any]) -> list[Any]:
+        return [reply.split()[0] if isinstance(reply, str) else reply for reply in replies]
+
+    with (
+        Wire(kvcore_config["plugins"]["resp"]["port"]) as node,
+        Wire(redis_port) as redis,
+        Client(kvcore_url, token="root") as client,  # noqa: S106 - the token of a test
+    ):
+        redis.pipeline(("FLUSHALL",), ("ACL", "SETUSER", "shop", "on", ">shop", "~shop:*", "+@all"))
+        for server in (node, redis):
+            server.pipeline(("HELLO", protocol, "AUTH", "shop", "shop"), ("SET", "shop:large", "x" * 200_000))
+
+        for _ in range(pipelines):
+            if rng.random() < 0.2:
+                client.admin.clear_cache()
+            client.get("redis/0/secret")  # the cache could serve this key, so only the token stands in the way
+            odd_share = rng.choice([0, 0, 0.02, 0.3])
+            commands = [generate(odd_share) for _ in range(rng.choice([1, 2, 16, 16, 200, 300]))]
+            if rng.random() < 0.3:
+                commands.insert(rng.randrange(len(commands)), ("GET", "secret"))
+            commands += [("GET", "shop:large")] * rng.choice([0] * 9 + [50])  # more than one reply may have
+            assert shorten(node.pipeline(*commands)) == shorten(redis.pipeline(*commands)), commands
 
 
 BEFORE_WATCH = ["", "SET w 0", "SET w 0 | DEL w", "SET w 0 PX 1 | (expiry)"]

@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvcore.http.server.gateway import NodeGateway
+from kvcore.http.server.gateway import _OPERATIONS, NodeGateway
 from kvcore.plugin import RefusedByPluginError, RequestError, SettingsError, UnavailableError
 from kvcore_resp.commands import COMMANDS, KeyCommand, SessionCommand
 from kvcore_resp.connection import Connection
@@ -726,6 +726,69 @@ async def test_a_lone_get_counts_once_for_the_rate_limit(port: Port) -> None:
     client = await port.connect()
     replies = await client.send(*[pack("GET", key) for key in "abc"])
     assert [reply[:9] for reply in replies] == ["$-1", "$-1", "-TRYAGAIN"]
+
+
+def gets(*keys: str) -> bytes:
+    """Return a pipeline of `GET`s."""
+    return b"".join(pack("GET", key) for key in keys)
+
+
+async def test_a_run_of_cached_gets_needs_no_calls(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs of any length share the lone `GET`'s read of the cache, and each `GET` counts as a command and a request."""
+    await port.cache(a=b"1", b=b"")
+    clients = [await port.connect() for _ in range(3)]
+    monkeypatch.delattr("kvcore_resp.connection.CommandCall")
+    port.service.reset_mock()
+    port.server.metrics.commands[b"get"] = 0
+    durations = port.gateway._monitor.durations(_OPERATIONS["read"], 200)
+    requests_before = sum(durations.buckets().values())
+
+    for client, payload in zip(clients, [gets("a"), gets(*"ab" * 8), gets(*"ba" * 150)], strict=True):
+        client.connection.data_received(payload)
+
+    assert [await client.send() for client in clients] == [[b"1"], [b"1", b""] * 8, [b"", b"1"] * 150]
+    assert [len(keys) for (keys,), _ in port.service.read_cached.call_args_list] == [1 + 16 + 256, 44]
+    assert port.server.metrics.commands[b"get"] == 317
+    assert sum(durations.buckets().values()) - requests_before == 317
+
+
+@with_settings(limits__token_rate_per_s="0.001", limits__token_burst="12")  # noqa: S106 - no passwords
+async def test_each_get_of_a_run_counts_once_for_the_rate_limit(port: Port) -> None:
+    """The first run has misses, and the second one reaches the limit."""
+    client = await port.connect()
+    assert await client.send(gets(*"abcde")) == ["$-1"] * 5
+    assert [reply[:9] for reply in await client.send(gets(*"abcde" * 2))] == ["$-1"] * 7 + ["-TRYAGAIN"] * 3
+
+
+async def test_a_run_counts_in_the_budget_while_it_waits_for_the_cache(port: Port) -> None:
+    """Its keys have left the input buffer by then."""
+    is_released = asyncio.Event()
+
+    async def read_later(keys: list[str]) -> Any:
+        await is_released.wait()
+        return await port.real_service.read_cached(keys)
+
+    client = await port.connect()
+    payload = gets(*["k" * 900] * 100)
+    await client.send(payload)  # the cache learns that the key is missing
+    port.service.read_cached = read_later
+    assert await client.send(payload) == []
+    assert port.memory.used_bytes > 2 * len(payload)
+
+    is_released.set()
+    assert await client.send() == ["$-1"] * 100
+    assert port.memory.used_bytes == 0
+
+
+async def test_the_values_of_a_run_must_fit_the_budget_together(port: Port) -> None:
+    """Each value is small, but a client that reads nothing must not get a large reply out of a full budget."""
+    await port.cache(a=bytes(SMALL_BYTES // 2))
+    client = await port.connect(is_stalled=True)
+    with port.others as claim:
+        claim.add(BUDGET_BYTES - 4 * SMALL_BYTES)
+        await client.send(gets(*"a" * 20))
+        assert client.get_write_buffer_size() < 4 * SMALL_BYTES
+    client.abort()
 
 
 # --- metrics and the log ----------------------------------------------------------------------------------------------

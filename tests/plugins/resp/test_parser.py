@@ -54,8 +54,7 @@ def parse(data: bytes, chunk_bytes: int) -> tuple[list[list[bytes]], bool]:
     commands = []
     for start in range(0, len(data), chunk_bytes):
         parser.buffer += data[start : start + chunk_bytes]
-        if name := parser.take_lone_get():
-            commands.append([b"GET", name])
+        commands += [[b"GET", name] for name in parser.take_gets(12)]
         try:
             while command := parser.read(MAX_BYTES):
                 commands.append(command[0])
@@ -75,7 +74,8 @@ def test_damaged_input_gives_the_right_commands_or_an_error(inputs: int) -> None
     for _ in range(inputs):
         words = [*FRAGMENTS, rng.randbytes(rng.randrange(300))]
         pipeline = b"".join(pack(*rng.choices(words, k=rng.randint(1, 4))) for _ in range(3))
-        data = bytearray(rng.choice([pipeline, pipeline, pack("GET", rng.choice(words))]))
+        gets = b"".join(pack("GET", rng.choice([*words, *"abcdefgh" * 8])) for _ in range(rng.choice([1, 1, 3, 9, 20])))
+        data = bytearray(rng.choice([pipeline, pipeline, gets, gets + pipeline]))
         for _ in range(rng.randrange(4)):
             start = rng.randrange(len(data) + 1)
             data[start : start + rng.randrange(3)] = rng.choice([*FRAGMENTS, b"PING\r\n", b"\n" * 8, rng.randbytes(1)])
