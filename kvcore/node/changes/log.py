@@ -48,7 +48,8 @@ class ReadLimits(NamedTuple):
         return ReadLimits(self.records // 2, self.key_bytes // 2, self.keys // 2)
 
 
-_FEED_LIMITS: Final = ReadLimits(records=512, key_bytes=32 << 10)
+_FEED_LIMITS: Final = ReadLimits(records=1024, key_bytes=64 << 10)
+"""Enough for a full page of changes. A watcher catches up only if one read holds all commits since its last page."""
 _TRIM_LIMITS: Final = ReadLimits(records=512, key_bytes=MAX_READ_BYTES)
 
 
@@ -346,17 +347,21 @@ class ChangeLogReader:
 
 
 def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks, limits: ReadLimits) -> list[list[RecordId]]:
-    """Return the next records of each partition that has any."""
+    """Return the next records of each partition that has any: about `limits.records` in all."""
     unread = {
         partition: range(numbers[partition] + 1, end + 1)
         for partition, end in enumerate(watermarks.numbers)
         if numbers[partition] < end
     }
 
-    # One partition often has most of the records. So split the limit into equal shares only if not all records fit.
-    all_fit = sum(map(len, unread.values())) <= limits.records
-    share = None if all_fit else max(1, limits.records // len(unread))
-    return [[RecordId(partition, number) for number in rest[:share]] for partition, rest in unread.items()]
+    # One partition often has most of the records. So the shorter partitions take their equal shares of the limit first,
+    # and leave what they do not need to the longer partitions.
+    free_count = limits.records
+    for index, partition in enumerate(sorted(unread, key=lambda partition: len(unread[partition]))):
+        share = max(1, free_count // (len(unread) - index))
+        unread[partition] = unread[partition][:share]
+        free_count -= len(unread[partition])
+    return [[RecordId(partition, number) for number in rest] for partition, rest in unread.items()]
 
 
 def _merge_by_time(

@@ -45,7 +45,8 @@ _MAX_PAGE_BYTES: Final = 2 << 20
 """A page of changes is smaller than a page of keys, because many watchers may get a page at the same moment."""
 _MAX_LAST_PAGE_FACTOR: Final = 4
 """A page may be this many times as large if that lets a watcher catch up with large values that keep changing."""
-_MAX_SKIPPED_PAGES: Final = 8
+_MAX_SKIPPED_PAGES: Final = 4
+"""SQLite reads on the event loop, so all requests wait while a round skips pages."""
 _SKIP_S: Final = 0.25
 """A round stops skipping outdated pages after this time, because the other watchers wait meanwhile."""
 _DEADLINES_PER_SNAPSHOT: Final = 3
@@ -226,8 +227,9 @@ class PageReader:
         position = last_read.position
         newest = _keep_newest(matches)
 
-        # Take two values that change in every round, and of which a page holds only one. Each page would have the first
-        # value and put off the second, forever. The sign of this is that the next key in line has changed again.
+        # Suppose that the keys `a` and `b` change between any two pages, and a page has room for only one of their
+        # values. Each page would report `a` and end before `b`, so `b` would never arrive. In that case the oldest
+        # unread key, `b`, has a later record too, and the page may be larger.
         is_chasing = bool(matches) and matches[0] is not newest[0] and position.is_end_of(watermarks)
         keys = [log_entry.key for log_entry in newest[: request.limit]]
         entries = await self._read_entries(get, keys, size_factor=_MAX_LAST_PAGE_FACTOR if is_chasing else 1)

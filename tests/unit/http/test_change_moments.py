@@ -222,3 +222,24 @@ async def test_a_queued_renewal_hides_an_expiry(harness: FeedHarness, monkeypatc
         [("renewed", False)],
     ]
     assert [page["more"] for page in pages] == [True, False]
+
+
+async def test_a_thousand_commits_fit_into_the_last_page(harness: FeedHarness) -> None:
+    """So many commits can come between two requests of a watcher if the database is far away."""
+    start = await harness.current_cursor()
+    for number in range(1000):
+        await harness.write(f"{number}")
+    assert [len(copy) for copy in list_copies(await read_pages(harness, start, 1))] == [1000]
+
+
+async def test_a_watcher_that_is_behind_gets_full_pages_from_one_busy_partition(
+    harness: FeedHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """PostgreSQL writes most records into its first partition."""
+    monkeypatch.setattr("kvcore.node.changes.log._FEED_LIMITS", ReadLimits(records=30, key_bytes=1 << 20))
+    partitions = iter([1, 2, *[0] * 60])
+    monkeypatch.setattr(harness.store.random, "choice", lambda _: next(partitions))
+    start = await harness.current_cursor()
+    for number in range(62):
+        await harness.write(f"{number}")
+    assert [len(page["data"]) for page in await read_pages(harness, start, 3)] == [30, 30, 2]
