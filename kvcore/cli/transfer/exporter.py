@@ -46,7 +46,7 @@ def export(
     started_at = time.monotonic()
     progress = Progress(prefix)
 
-    def read_chunks() -> Iterator[bytes]:  # an error of `write` does not reach the handlers in here
+    def read_chunks() -> Iterator[bytes]:  # a generator, so that an error of `write` is not blamed on TMPDIR
         with _translate_temporary_errors(), SpooledTemporaryFile(_MEMORY_BYTES) as listing:
             reader = ExportReader(client, progress, changed_keys)
             if has_feed:
@@ -155,14 +155,15 @@ class _PartialExport:
         return progress
 
     def resume(self, client: Client, prefix: str, store: StoreAddress, *, has_feed: bool) -> Progress | None:
-        """Return the progress of an interrupted export, or None if there is none that can still become a snapshot."""
+        """Return the progress of an interrupted export, or None if the export must start again."""
         if not self._progress_path.exists():
             return None
 
         progress = self._load_progress(prefix)
         store.check_same(progress.store, self._progress_path)
-        if has_feed and progress.feed_cursor is None:
-            print_message("starting again, because the interrupted export is not a snapshot")
+        began_with_feed = progress.feed_cursor is not None
+        if began_with_feed != has_feed:
+            print_message("starting again, because the interrupted export cannot become a snapshot")
             return None
 
         try:

@@ -275,6 +275,22 @@ def test_a_resume_that_cannot_be_a_snapshot_starts_again(
     assert interrupted.read_bytes() == export_bytes(node, "k/")
 
 
+def test_a_resume_starts_again_if_the_feed_has_gone(
+    node: MemoryNode, interrupted: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The export can still save the keys of a store whose change log was damaged meanwhile."""
+    node.put(KEYS[0], b'"changed again"')
+    expected = export_bytes(node, "k/")
+    monkeypatch.setattr(node, "_changes", lambda prefix, after: problem(500, "unreadable-value"))
+    connect_kvctl(monkeypatch, node)
+
+    result = kvctl("export", "k/", "--output", interrupted, "--resume")
+
+    assert result.exit_code == 0, result.output
+    assert "not a snapshot" in result.stderr
+    assert interrupted.read_bytes() == expected
+
+
 def test_a_file_in_a_read_only_folder_outlasts_a_failed_export(
     node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
