@@ -221,6 +221,10 @@ def test_a_waiting_list_is_served_in_order(embedded: NodeProcess) -> None:
         assert recipe["serve"](client, "events/3") == ["y", "x"]
         assert load_recipe("Hold stock for ten minutes")["buy"](client, "events/3", "y")
 
+        for order_id in "xy":  # late retries of an order that is held, and of one that is sold
+            recipe["join"](client, "events/3", order_id, 1)
+        assert list(client.keys("events/3/waiting/")) == []
+
 
 def test_an_email_has_one_user(embedded: NodeProcess) -> None:
     """Concurrent changes leave no old address in the index."""
