@@ -192,6 +192,54 @@ class Console:
             route.continue_()
         self.page.unroute(url)
 
+    @contextmanager
+    def delay_requests(self, method: str) -> Iterator[None]:
+        """Hold back the requests with a method, except those that read values, until the block ends."""
+        routes: list[Route] = []
+
+        def hold(route: Route) -> None:
+            if route.request.method == method and not _is_preview(route.request) and is_holding:
+                routes.append(route)
+            else:
+                route.fallback()
+
+        is_holding = True
+        self.page.route("**/*", hold)
+        yield
+        is_holding = False
+        for route in routes:
+            route.fallback()
+
+    @contextmanager
+    def lose_responses(self, *, is_offline: bool = False) -> Iterator[None]:
+        """Let the node make each change, and lose its response. With `is_offline`, all later reads fail too."""
+        has_lost = False
+
+        def lose(route: Route) -> None:
+            nonlocal has_lost
+            is_change = route.request.method != "GET" and not _is_preview(route.request)
+            if is_losing and is_change:
+                has_lost = True
+                route.fetch()
+            if is_losing and (is_change or (has_lost and is_offline)):
+                route.abort()
+            else:
+                route.fallback()
+
+        is_losing = True
+        self.page.route("**/*", lose)
+        yield
+        is_losing = False
+
+    def refuse_feed(self) -> None:
+        """Load the page again without live updates, so that it learns only what its own requests say."""
+        self.page.route("**/changes?*", lambda route: route.fulfill(status=501, json={"title": "Unsupported"}))
+        self.page.reload()
+
+
+def _is_preview(request: Request) -> bool:
+    return request.url.endswith("/batch")
+
 
 ConsoleFactory = Callable[..., Console]
 """`open_console(url, view, polls_fast=False, **options)`. The options are those of a browser context."""

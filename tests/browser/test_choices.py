@@ -137,3 +137,38 @@ def test_a_time_to_live_has_weeks_and_any_case(console: Console, client: Client,
     console.ttl.fill("6M")
     console.press("Save")
     expect(console.ttl).to_be_focused()
+
+
+def test_a_time_to_live_is_read_as_people_type_it(console: Console, client: Client, key: str) -> None:
+    """A mistake is explained in the words of the form, and nothing is saved."""
+    console.create(key, "1")
+    mistakes = {"0": "1 second", "0m": "1 second", "99999999999d": "100 years", " 6 M": "months"}
+    for text, advice in (mistakes | dict.fromkeys(["1 month", "1h 30", "-1h", "1,5h", "1.000s"], "1h30m")).items():
+        console.ttl.fill(text)
+        console.press("Save")
+        assert advice in console.ttl.evaluate("field => field.validationMessage")
+    assert client.get(key) is None
+
+    for text, ttl_s in ((" 1h", 3600), ("30 min", 1800), ("1.5 Hours ", 5400), ("1 day and 2 hrs", 93_600), (" 9 ", 9)):
+        console.ttl.fill(text)
+        with console.page.expect_request(lambda request: request.method == "PUT") as saved:
+            console.save()
+        assert saved.value.url.endswith(f"&ttl={ttl_s}")
+
+
+@pytest.mark.parametrize("ending", ["a/", "a/1"], ids=["folder", "beginning of a name"])
+def test_starts_with_outlasts_a_reload(console: Console, client: Client, key: str, ending: str) -> None:
+    """The field shows what narrows the list, and the next search covers the folder again."""
+    client.put_many({f"{key}/a/1": 1, f"{key}/b/needle": 1}, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    console.find(f"{key}/{ending}")
+    console.item("1").click()
+    console.page.reload()
+    field = console.page.get_by_role("searchbox", name="Search keys")
+    expect(field).to_have_value(f"{key}/{ending}")
+    field.press("End")
+    field.press("x")
+    expect(console.page.get_by_label("How to match names")).to_have_value("prefix")
+
+    console.search("needle")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/b/needle"])

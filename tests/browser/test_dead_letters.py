@@ -144,3 +144,18 @@ def test_the_buttons_fit_a_small_screen(open_console: ConsoleFactory, letters_no
     console.page.set_viewport_size({"width": width, "height": 600})
     console.button("Show").first.tap()
     expect(console.page.get_by_role("group", name="Value")).to_be_in_viewport(ratio=1)
+
+
+def test_the_selection_and_the_focus_outlast_an_action(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """Each action lists the letters again."""
+    console = open_console(letters_node.url, "dead-letters")
+    selected = console.page.get_by_label(f"Select {KEYS[1]}")
+    selected.check()
+    console.button("Replay").first.press("Enter")
+    expect(console.result).to_contain_text("Replayed 1 dead letter.")
+    expect(selected).to_be_checked()
+    expect(console.button("Reload")).to_be_focused()
+
+    console.button("Show").last.press("Enter")
+    console.button("Close").press("Enter")
+    expect(console.button("Show").last).to_be_focused()

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from kvcore.client import Client
-from tests.browser.console import Console, ConsoleFactory, get_text
+from tests.browser.console import PHONE, Console, ConsoleFactory, get_text
 from tests.support.poison_node import PoisonNode
 
 
@@ -57,3 +57,19 @@ def test_older_deletions_are_shown_on_request(open_console: ConsoleFactory, node
     console.page.route("**/deletions?*", lambda route: route.abort())
     console.press("Reload")
     expect(console.alert).to_contain_text("No response")
+
+
+@pytest.mark.slow
+def test_the_open_list_follows_the_deletions(
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
+) -> None:
+    """A new row does not take the focus from an older one. A phone also says how long the undo lasts."""
+    client.put_many({f"{key}/{folder}/1": 1 for folder in "ab"}, ack="stored")
+    client.delete_prefix(f"{key}/a/")
+    console = open_console(node.url, "deletions", polls_fast=True, **PHONE)
+    undo = get_row(console, f"{key}/a/").get_by_role("button", name="Undo")
+    undo.focus()
+
+    client.delete_prefix(f"{key}/b/")
+    expect(get_row(console, f"{key}/b/").get_by_text("in 23 hours")).to_be_visible()
+    expect(undo).to_be_focused()

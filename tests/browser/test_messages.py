@@ -78,7 +78,7 @@ def test_a_syntax_error_stays_until_it_is_corrected(console: Console, key: str, 
 
 
 def test_other_errors_of_the_editor_go_with_their_cause(console: Console, client: Client, key: str) -> None:
-    """A corrected charset, time to live, name or string removes its error. A conflict outlasts edits of the value."""
+    """A corrected charset, name or string removes its error. A conflict outlasts edits of the value."""
     client.put(key, 1, ack="stored")
     console.create(key, "é")
     console.media_type.fill("text/plain; charset=latin1")
@@ -92,9 +92,9 @@ def test_other_errors_of_the_editor_go_with_their_cause(console: Console, client
     console.enter_value('"a"')
     expect(console.alert).to_be_hidden()
 
-    console.ttl.fill("99999999999d")
-    save_in_vain(console, "ttl")
-    console.ttl.fill("1d")
+    console.key.fill("k" * 70_000)
+    save_in_vain(console, "long")
+    console.key.fill(key)
     expect(console.alert).to_be_hidden()
 
     save_in_vain(console, "already exists")

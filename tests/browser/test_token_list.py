@@ -184,6 +184,7 @@ def test_a_lost_response_does_not_lose_the_token(open_console: ConsoleFactory, a
     console.page.route("**/admin/tokens", lose_response, times=1)
     console.press("Create token")
     expect(console.alert).to_contain_text("It is safe to press")
+    expect(console.alert).not_to_contain_text("Reload")
     assert find_token(api, "retried")["expires_at"] is None
 
     assert api.get("/whoami", headers=authorize(submit(console))).is_success

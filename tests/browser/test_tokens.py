@@ -206,3 +206,27 @@ def test_no_curl_command_has_the_token_as_an_argument(auth_console: Console) -> 
     page.locator('.opblock-get [data-path="/whoami"]').click()
     auth_console.press("Execute")
     assert "admin" in run_curl(page.locator("pre.curl").inner_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pasted", ["Bearer {}", '"Authorization: bearer {}"', "export KVCORE_TOKEN='{}' "])
+def test_a_token_is_taken_with_what_surrounds_it(auth_console: Console, pasted: str) -> None:
+    """People copy it from a header or a file of variables."""
+    auth_console.enter_token(pasted.format(READER))
+    expect(auth_console.page.get_by_role("banner")).to_contain_text("read (read-only)")
+
+
+@pytest.mark.slow
+def test_a_link_outside_the_prefixes_says_why_it_fails(auth_console: Console) -> None:
+    """The token has the scope, so the scope is not the reason."""
+    console = auth_console
+    console.enter_token(TEAM)
+    for address in ("key=other/a", "new=other/", "prefix=other/"):
+        console.open(f"keys?{address}")
+        console.page.reload()
+        expect(console.alert).to_contain_text("outside the prefixes of your token")
+        expect(console.alert).to_contain_text("“team/” or “user-”")
+        expect(console.alert).not_to_contain_text("needs the scope")
+
+    console.open("keys?prefix=te")
+    expect(console.page.get_by_text("Your token may read only some of the keys that start with “te”.")).to_be_visible()

@@ -1,10 +1,10 @@
 /**
  * Addresses of the Keys view: `#keys?prefix=…&key=…` shows a key, and `#keys?prefix=…&new=…` creates one. With
  * `search=…`, the keys whose names contain that text replace the tree, and with `match=…`, the keys that match
- * that pattern.
+ * that pattern. With `within=…`, the prefix comes from "Starts with", and the next search covers that folder instead.
  */
 
-/** @typedef {{search: string} | {match: string} | null} Query what to search for; null shows the tree */
+/** @typedef {{search: string} | {match: string} | {within: string} | null} Query what to search for; null is for nothing */
 
 /**
  * @param {string} prefix of the keys in the tree
@@ -23,7 +23,17 @@ export function buildKeysUrl(prefix = "", selection = {}, search = null) {
  */
 export function parseQuery(parameters) {
   const name = ["match", "search"].find((each) => parameters.get(each));
-  return name ? { [name]: parameters.get(name) } : null;
+  if (name) return { [name]: parameters.get(name) };
+  return parameters.has("within") ? { within: parameters.get("within") } : null;
+}
+
+/**
+ * Return true if the matches of a query replace the tree.
+ *
+ * @param {Query} query
+ */
+export function isTextQuery(query) {
+  return query !== null && !("within" in query);
 }
 
 /**
@@ -31,5 +41,5 @@ export function parseQuery(parameters) {
  * @param {Query | undefined} second
  */
 export function isSameQuery(first, second) {
-  return first?.search === second?.search && first?.match === second?.match;
+  return first?.search === second?.search && first?.match === second?.match && first?.within === second?.within;
 }

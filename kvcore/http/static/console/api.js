@@ -38,6 +38,13 @@ export class Problem extends Error {
     this.detail = String(document.detail ?? "");
     this.requestId = requestId;
     this.scope = scope;
+    /** What to do about the problem, if the caller knows that better than `getAdvice`. */
+    this.advice = "";
+  }
+
+  /** A change was requested, and it may have been made. */
+  get isUncertain() {
+    return this.document.outcome === "unknown";
   }
 }
 
@@ -66,6 +73,7 @@ export async function request(target, options = {}) {
     document ?? {
       title: `Status ${response.status}`,
       detail: "This response is not from kvcore. A proxy may have sent it.",
+      outcome: response.status >= 500 ? getLostOutcome(options.method) : "",
     },
     context,
   );
@@ -83,10 +91,15 @@ export async function requestJson(target, options = {}) {
   const response = await request(target, options);
   return response.json().catch(() => {
     throw new Problem(
-      { title: "Incomplete response", detail: "The connection was lost." },
+      { title: "Incomplete response", detail: "The connection was lost.", outcome: getLostOutcome(options.method) },
       { status: response.status },
     );
   });
+}
+
+/** Return the outcome of a request whose response from the node has not arrived. */
+function getLostOutcome(method = "GET") {
+  return method === "GET" ? "" : "unknown";
 }
 
 /**
@@ -139,7 +152,7 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
     throw new Problem({
       title: "No response",
       detail: "The node is down, or took too long to respond.",
-      outcome: method === "GET" ? "" : "unknown",
+      outcome: getLostOutcome(method),
     });
   }
 }

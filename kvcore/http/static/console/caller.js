@@ -130,12 +130,21 @@ export function getLimitingPrefixes() {
 }
 
 /**
+ * Return true if the token is limited to some prefixes, and a name begins with none of them.
+ *
+ * @param {string} name
+ */
+export function isOutsidePrefixes(name) {
+  return caller.prefixes.length > 0 && !caller.prefixes.some((prefix) => name.startsWith(prefix));
+}
+
+/**
  * Return true if the token may write a key. The rules are those of `Grant.check` in the node.
  *
  * @param {string} key
  */
 export function mayWrite(key) {
-  const isCovered = hasScope("write") && caller.prefixes.some((prefix) => key.startsWith(prefix));
+  const isCovered = hasScope("write") && !isOutsidePrefixes(key);
   return isCovered && (caller.scopes.includes("admin") || !key.startsWith(SYSTEM_PREFIX));
 }
 
@@ -146,6 +155,23 @@ export function mayWrite(key) {
  */
 export function mayWritePrefix(prefix) {
   return mayWrite(prefix) && (caller.scopes.includes("admin") || !SYSTEM_PREFIX.startsWith(prefix));
+}
+
+/**
+ * Return why the token may not write a key, or "" if it may.
+ *
+ * @param {string} key
+ */
+export function explainReadOnly(key) {
+  if (mayWrite(key)) return "";
+  if (!hasScope("write")) return "Your token may only read.";
+  if (isOutsidePrefixes(key)) return "This key is outside the prefixes of your token.";
+  return `Only a token with the scope “admin” may write keys that begin with “${SYSTEM_PREFIX}”.`;
+}
+
+/** Return what to tell a user whose token does not allow something. */
+export function adviseOtherToken() {
+  return `${describeCaller()} To use another token, press “Token” at the top.`;
 }
 
 /** Return a sentence that says what the token allows. */

@@ -2,6 +2,7 @@
  * The Dead letters view: accepted writes that the store refused.
  */
 
+import { ActionQueue } from "./actions.js";
 import { buildKeysUrl } from "./address.js";
 import { Problem, requestJson, request } from "./api.js";
 import { button, byId, element, ignoreRepeats, setChildren, setEmptyState, setProperties } from "./elements.js";
@@ -17,7 +18,7 @@ import {
 } from "./format.js";
 import { loadImage } from "./image.js";
 import { indentJson, getRawMember } from "./json.js";
-import { clearNotices, showError, showResult } from "./notices.js";
+import { clearNotices, showActionError, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
 import { decode, hexDump } from "./value.js";
 
@@ -51,6 +52,7 @@ const SKIP_REASONS = {
   deleted: "The key was deleted since.",
   "too-old": "The write is so old that the key may have been deleted since.",
 };
+const PROGRESS = { replay: "Replaying", discard: "Discarding" };
 /** Why a replay has removed a letter without storing it. */
 const UNSTORED_REASONS = { superseded: "superseded by a newer write", expired: "expired" };
 
@@ -63,8 +65,7 @@ const selectAll = byId("select-all");
 let letters = [];
 /** The actions that run or wait, as JSON. @type {Set<string>} */
 const pendingActions = new Set();
-/** Ends when the last of these actions has ended. @type {Promise<unknown>} */
-let lastAction = Promise.resolve();
+const actions = new ActionQueue();
 
 /** Connect the buttons. */
 export function startDeadLetters() {
@@ -101,7 +102,9 @@ export async function listDeadLetters() {
 
   // A queue may move the letters that it has read to its end, so each listing can have another order.
   letters = listed.sort((a, b) => parseVersionTime(a.version) - parseVersionTime(b.version) || (a.version < b.version ? -1 : 1));
+  const selected = new Set(selectedIds());
   setChildren(rows, ...letters.map(createRow));
+  getCheckboxes().forEach((checkbox) => (checkbox.checked = selected.has(checkbox.value)));
   byId("letters").hidden = letters.length === 0;
   byId("letter").hidden = true;
   byId("letters-note").textContent = letters.length < LIMIT ? "" : `These are the first ${LIMIT}. There may be more.`;
@@ -114,7 +117,7 @@ function createRow(letter) {
   const { id, key, op, reason, size, version } = letter;
   return element(
     "tr",
-    {},
+    { "data-id": id, "data-focus": getShowButtonSelector(id) },
     element("td", {}, element("input", { type: "checkbox", value: id, "aria-label": `Select ${formatKey(key)}` })),
     element("th", { scope: "row", class: "key" }, element("a", { href: buildKeysUrl("", { key }) }, ...renderKey(key))),
     element("td", {}, ...renderAddresses(reason)),
@@ -129,6 +132,11 @@ function createRow(letter) {
       button("Discard", () => void discard([id]), { class: "small danger apart" }),
     ),
   );
+}
+
+/** @param {string} id of a letter */
+function getShowButtonSelector(id) {
+  return `#letters [data-id=${CSS.escape(id)}] button`;
 }
 
 /** @returns {HTMLInputElement[]} */
@@ -166,6 +174,7 @@ async function open({ id, key, op, reason, version, media_type: mediaType, expir
     ]);
     const isLong = typeof value === "string" && value.length > PREVIEW_CHARACTERS;
     setChildren(byId("letter-value"), isLong ? `${value.slice(0, PREVIEW_CHARACTERS)}…` : value);
+    byId("letter").dataset.focus = getShowButtonSelector(id);
     byId("letter").hidden = false;
     byId("letter-key").focus({ preventScroll: true });
     byId("letter").scrollIntoView({ block: "start" }); // it is below the list
@@ -202,7 +211,7 @@ async function replay(ids, force = false) {
   showResult(`${summary}${describeUnstored(results)}${describeMissing(missing)}`);
 
   const [first, ...others] = [...describeRefused(refused), ...describeSkipped(skipped)];
-  if (first) showError("letters-alert", first, ...others);
+  if (first) showActionError("letters-alert", "Replaying dead letters", first, ...others);
 }
 
 /** @param {ReplayResult[]} results */
@@ -247,7 +256,7 @@ function describeMissing(count) {
 
 /** @param {string[]} ids */
 async function discard(ids) {
-  const names = letters.filter(({ id }) => ids.includes(id)).map(({ key }) => formatKey(key));
+  const names = letters.filter(({ id }) => ids.includes(id)).map(({ key, op }) => formatKey(key) + (op === "delete" ? " (delete)" : ""));
   const loss = ids.length === 1 ? "This write is then lost." : "These writes are then lost.";
   if (!(await confirmAction("Discard", `Discard ${formatCount(ids.length, "dead letter")}? ${loss}`, { names }))) return;
 
@@ -268,8 +277,7 @@ async function send(action, body) {
 
   clearNotices();
   pendingActions.add(name);
-  lastAction = lastAction.then(() => sendNow(action, body)).finally(() => pendingActions.delete(name));
-  return lastAction;
+  return actions.add(`${PROGRESS[action]}…`, () => sendNow(action, body)).finally(() => pendingActions.delete(name));
 }
 
 /**
@@ -283,10 +291,9 @@ async function sendNow(action, body) {
     const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
     const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin", timeoutMs: ACTION_TIMEOUT_MS });
     await listDeadLetters();
-    byId("reload-letters").focus(); // the button that was pressed is gone
     return data;
   } catch (error) {
-    showError("letters-alert", error);
+    showActionError("letters-alert", `${PROGRESS[action]} dead letters`, error);
     return null;
   }
 }

@@ -6,11 +6,12 @@ import { Problem } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { closeIfDeleted } from "./editor.js";
 import { button, byId, element } from "./elements.js";
-import { deleteEntry, deletePrefix, keepsDeletions } from "./entries.js";
+import { VALUES_TIMEOUT_MS, deleteEntry, deletePrefix, keepsDeletions, readEntry } from "./entries.js";
 import { countKeys, findKey } from "./folders.js";
 import { formatCount, formatKey } from "./format.js";
-import { clearNotices, formatProblem, hideErrorWhen, showError, showResult } from "./notices.js";
-import { findPartlyChecked, focusTree, getChecked, removeFolder, updateTree } from "./tree.js";
+import { clearNotices, formatProblem, hideErrorWhen, hideObsoleteErrors, showActionError, showError, showResult } from "./notices.js";
+import { describeChange } from "./ownchanges.js";
+import { findPartlyChecked, getChecked, removeFolder, updateTree } from "./tree.js";
 import { offerUndo } from "./undo.js";
 
 /** @typedef {import("./tree.js").Checked} Checked */
@@ -20,23 +21,32 @@ const MAX_LISTED_FAILURES = 10;
 const COUNT_MS = 3000;
 /** These statuses concern only one key or folder. Any other error ends the deletion, because the rest would fail too. */
 const LOCAL_STATUSES = [400, 403, 409, 412, 422];
-/** @type {Record<string, string>} */
-const REASONS = {
-  "/problems/condition-failed": "Somebody else changed this key.",
-  "/problems/history-full": "The node has no room to keep these keys for an undo.",
-};
 
 /** @typedef {(count: number, part?: Deleted | null) => void} AddDeleted counts keys; `part` can restore them */
 
-let isBusy = false;
+/** A key or folder was not deleted, for a reason that does not concern the others. */
+class Refusal extends Error {
+  /**
+   * @param {string} reason
+   * @param {boolean} lacksUndo the deletion is possible, but could not be undone
+   */
+  constructor(reason, lacksUndo = false) {
+    super(reason);
+    this.lacksUndo = lacksUndo;
+  }
+}
+
+/** @type {"idle" | "asking" | "deleting"} */
+let state = "idle";
 
 /** Ask for a confirmation, delete, and show the result. What is not deleted stays checked. */
 export async function deleteChecked(canUndo = true) {
   const targets = getChecked();
-  if (isBusy || targets.length === 0) return;
+  if (state === "deleting") return refuseSecondDeletion();
+  if (state === "asking" || targets.length === 0) return; // the question is about to appear
   if (findPartlyChecked() !== null) return refusePartOfFolder();
 
-  isBusy = true;
+  state = "asking";
   try {
     const hasFolders = targets.some(({ version }) => version === null);
     const [{ names, total }, isKept] = await Promise.all([
@@ -46,10 +56,18 @@ export async function deleteChecked(canUndo = true) {
     const question = [formatQuestion(targets), total, isKept ? "" : "You cannot undo this."].join(" ").trim();
     if (!(await confirmAction("Delete", question, { names }))) return;
     clearNotices();
+    state = "deleting";
     await deleteAll(targets, canUndo);
   } finally {
-    isBusy = false;
+    state = "idle";
+    hideObsoleteErrors();
   }
+}
+
+/** The keys of the running deletion are still checked, so a second deletion would include them. */
+function refuseSecondDeletion() {
+  showError("delete-alert", "Another deletion is running. Wait for it, and then press “Delete selected” again.");
+  hideErrorWhen("delete-alert", () => state === "idle");
 }
 
 /** The node deletes a prefix only as a whole, and the page can delete only the keys that it has listed. */
@@ -117,7 +135,7 @@ async function deleteAll(targets, canUndo) {
   const failures = [];
   /** @type {Set<Deleted>} */
   const kept = new Set();
-  let [deleted, unkept, tried, isFull] = [0, 0, 0, false];
+  let [deleted, unkept, tried, lacksUndo, isUncertain] = [0, 0, 0, false, false];
   /** @type {AddDeleted} */
   const addDeleted = (count, part = null) => {
     deleted += count;
@@ -130,21 +148,28 @@ async function deleteAll(targets, canUndo) {
     tried += 1;
     try {
       if (version === null) await deleteFolder(name, canUndo, addDeleted);
-      else await deleteKey(name, version, addDeleted);
+      else await deleteKey(name, version, canUndo, addDeleted);
     } catch (error) {
-      if (!(error instanceof Problem)) throw error;
-      isFull ||= error.type === "/problems/history-full";
-      const reason = error.document.outcome === "unknown" ? null : REASONS[error.type];
-      failures.push(`${formatKey(name)}: ${reason ?? formatProblem(error)}`);
-      if (!LOCAL_STATUSES.includes(error.status)) break;
+      if (!(error instanceof Problem || error instanceof Refusal)) throw error;
+      failures.push(`${formatKey(name)}: ${error instanceof Problem ? formatProblem(error) : error.message}`);
+      lacksUndo ||= error.lacksUndo;
+      isUncertain ||= error.isUncertain;
+      if (error instanceof Problem && !LOCAL_STATUSES.includes(error.status)) break;
     }
   }
   const hasResult = deleted > 0 || kept.size > 0 || failures.length === 0;
   const remark = unkept > 0 && kept.size > 0 ? ` “Undo” cannot restore ${unkept.toLocaleString("en")} of them.` : "";
-  offerUndo(hasResult ? `Deleted ${formatCount(deleted, "key")}.${remark}` : "", [...kept]);
-  if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, isFull);
-  // Move the focus if its element was removed or hidden. A hidden button keeps the focus until the next frame.
-  if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
+  offerUndo(hasResult ? formatResult(deleted, isUncertain) + remark : "", [...kept]);
+  if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, lacksUndo);
+}
+
+/**
+ * @param {number} deleted
+ * @param {boolean} isUncertain the response for further keys was lost
+ */
+function formatResult(deleted, isUncertain) {
+  if (isUncertain && deleted === 0) return "Keys may have been deleted.";
+  return `Deleted ${formatCount(deleted, "key")}${isUncertain ? ", and perhaps more" : ""}.`;
 }
 
 /**
@@ -152,17 +177,26 @@ async function deleteAll(targets, canUndo) {
  *
  * @param {string} key
  * @param {string} version
+ * @param {boolean} canUndo
  * @param {AddDeleted} addDeleted
  */
-async function deleteKey(key, version, addDeleted) {
+async function deleteKey(key, version, canUndo, addDeleted) {
+  const entry = await readEntry(key, { minVersion: version, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
+    if (!canUndo) return null;
+    if (error.status === 0 || error.status === 401 || error.type === "/problems/unavailable") throw error; // as the rest would
+    throw new Refusal(`The console cannot read the value to keep it for an undo. ${formatProblem(error)}`, true);
+  });
+  const removal = entry?.version === version ? { entry } : null;
   try {
-    addDeleted(1, await deleteEntry(key, { version }));
+    await deleteEntry(key, { version });
+    addDeleted(1, removal);
   } catch (error) {
+    if (error.isUncertain) addDeleted(0, removal);
     if (!(error instanceof Problem && error.status === 412)) throw error;
     const metadata = await findKey(key);
     if (metadata !== null) {
       updateTree(key, metadata);
-      throw error;
+      throw new Refusal(describeChange(key, metadata));
     }
   }
   updateTree(key, null);
@@ -175,8 +209,13 @@ async function deleteKey(key, version, addDeleted) {
  * @param {AddDeleted} addDeleted
  */
 async function deleteFolder(prefix, canUndo, addDeleted) {
-  // Keep the id also for a count of 0: the browser may have repeated a request whose response was lost.
-  for await (const page of deletePrefix(prefix, canUndo)) addDeleted(page.deleted, page.deletion_id);
+  try {
+    for await (const page of deletePrefix(prefix, canUndo)) addDeleted(page.deleted, page.deletion_id);
+  } catch (error) {
+    if (error.isUncertain && canUndo) error.advice = "Some keys may have been deleted. You can restore them in “Deletions”, or try again.";
+    if (error.type !== "/problems/history-full") throw error;
+    throw new Refusal(`The node has no room to keep ${error.isUncertain ? "the rest of " : ""}these keys for an undo.`, true);
+  }
   removeFolder(prefix);
   closeIfDeleted((openKey) => openKey.startsWith(prefix));
 }
@@ -185,16 +224,17 @@ async function deleteFolder(prefix, canUndo, addDeleted) {
  * @param {string[]} failures
  * @param {number} skipped how many were not tried
  * @param {number} total
- * @param {boolean} isFull the node has no room to keep a folder
+ * @param {boolean} lacksUndo something was not deleted, because that could not be undone
  */
-function showFailures(failures, skipped, total, isFull) {
+function showFailures(failures, skipped, total, lacksUndo) {
   const lines = failures.slice(0, MAX_LISTED_FAILURES);
   if (failures.length > lines.length) lines.push(`${failures.length - lines.length} more failed.`);
   if (skipped > 0) lines.push(`The console did not try the remaining ${skipped}.`);
-  showError(
+  showActionError(
     "delete-alert",
+    "Deleting the selected keys",
     `Could not delete ${failures.length + skipped} of ${total}. What is left stays selected.`,
     element("ul", {}, ...lines.map((line) => element("li", {}, line))),
-    isFull ? button("Delete without undo", () => void deleteChecked(false), { class: "danger" }) : null,
+    lacksUndo ? button("Delete without undo", () => void deleteChecked(false), { class: "danger" }) : null,
   );
 }

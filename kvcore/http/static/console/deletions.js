@@ -6,9 +6,10 @@ import { buildKeysUrl } from "./address.js";
 import { requestJson } from "./api.js";
 import { mayWritePrefix } from "./caller.js";
 import { confirmAction } from "./confirm.js";
-import { button, byId, element, setChildren, setEmptyState, setText } from "./elements.js";
+import { button, byId, element, setEmptyState, setText, syncChildren } from "./elements.js";
 import { formatCount, formatKey, relativeTime, renderKey } from "./format.js";
-import { clearNotices, showError } from "./notices.js";
+import { clearNotices, hideErrorWhen, hideObsoleteErrors, showError } from "./notices.js";
+import { startPolling } from "./polling.js";
 import { undo } from "./undo.js";
 
 /**
@@ -25,13 +26,18 @@ import { undo } from "./undo.js";
 
 const PAGE_SIZE = 50;
 const AUTHOR_CHARACTERS = 60;
+const INTERVAL_MS = 2000;
 
 /** How many deletions the user has asked for. */
 let limit = PAGE_SIZE;
 /** Numbers the loads, so that a late response does not replace a newer one. */
 let loadSequence = 0;
+/** The rows, by the JSON of their deletions. A row that has not changed stays, with its focus. @type {Map<string, Element>} */
+let rows = new Map();
+/** The alert says that the list cannot be read. */
+let hasFailed = false;
 
-/** Connect the buttons. */
+/** Connect the buttons, and keep the list current while it is shown. */
 export function startDeletions() {
   byId("reload-deletions").addEventListener("click", () => {
     clearNotices();
@@ -44,36 +50,66 @@ export function startDeletions() {
   document.addEventListener("keysrestored", () => {
     if (!byId("view-deletions").hidden) void listDeletions();
   });
+  startPolling(async () => {
+    if (!byId("view-deletions").hidden) await load(true);
+    return !hasFailed;
+  }, INTERVAL_MS);
 }
 
 /** List the deletions that the token may see. */
 export async function listDeletions() {
-  loadSequence += 1;
-  const sequence = loadSequence;
   if (byId("deletions").hidden) setText(byId("deletions-note"), "Loading…");
-  const result = await readDeletions().catch((error) => error);
+  await load(false);
+}
+
+/** @param {boolean} isBackground the user has not asked for this listing */
+async function load(isBackground) {
+  if (!isBackground) loadSequence += 1;
+  const sequence = loadSequence;
+  const result = await readDeletions(isBackground).catch((error) => error);
   if (sequence !== loadSequence) return;
+
+  // The alert also has the report of an undo, which a listing must neither replace nor remove.
+  const isFailure = result instanceof Error;
+  if (isFailure && (!isBackground || byId("deletions-alert").hidden)) {
+    showError("deletions-alert", result);
+    hideErrorWhen("deletions-alert", () => !hasFailed);
+  }
+  hasFailed = isFailure;
+  hideObsoleteErrors();
+  if (isFailure && isBackground) return;
+
   const { deletions = [], hasMore = false, isEnabled } = result;
-  setChildren(byId("deletions").tBodies[0], ...deletions.map(createRow));
+  showRows(deletions);
   byId("deletions").hidden = deletions.length === 0;
   byId("more-deletions").hidden = !hasMore;
 
   const note = byId("deletions-note");
-  setText(note, "");
-  if (result instanceof Error) showError("deletions-alert", result);
-  else if (!isEnabled)
-    setEmptyState(note, "Undo is off.", "This node keeps no new deletions, because the setting history.undo_s is 0.");
-  else if (deletions.length === 0)
-    setEmptyState(note, "There are no recent deletions.", "When you delete a folder, it appears here.");
+  const [title, hint] = isEnabled
+    ? ["There are no recent deletions.", "When you delete a folder, it appears here."]
+    : ["Undo is off.", "This node keeps no new deletions, because the setting history.undo_s is 0."];
+  if (isFailure || (isEnabled && deletions.length > 0)) setText(note, "");
+  else if (!note.textContent.startsWith(title)) setEmptyState(note, title, hint); // a screen reader would repeat it
 }
 
-async function readDeletions() {
+/** @param {Deletion[]} deletions */
+function showRows(deletions) {
+  const entries = deletions.map((deletion) => {
+    const json = JSON.stringify(deletion);
+    return [json, rows.get(json) ?? createRow(deletion)];
+  });
+  rows = new Map(entries);
+  syncChildren(byId("deletions").tBodies[0], [...rows.values()]);
+}
+
+/** @param {boolean} isBackground */
+async function readDeletions(isBackground) {
   /** @type {Deletion[]} */
   const deletions = [];
   const query = new URLSearchParams({ limit: String(PAGE_SIZE) });
   // A page can be empty although more follow, because it leaves out the prefixes that the token may not read.
   for (;;) {
-    const { data, cursor, enabled } = await requestJson(`/deletions?${query}`, { scope: "read" });
+    const { data, cursor, enabled } = await requestJson(`/deletions?${query}`, { scope: "read", isBackground });
     deletions.push(...data);
     if (cursor === null || deletions.length >= limit) return { deletions, hasMore: cursor !== null, isEnabled: enabled };
     query.set("cursor", cursor);
@@ -82,7 +118,7 @@ async function readDeletions() {
 
 /** @param {Deletion} deletion */
 function createRow(deletion) {
-  const { prefix, author, time, expires_at: expiresAt, keys, restored, complete } = deletion;
+  const { id, prefix, author, time, expires_at: expiresAt, keys, restored, complete } = deletion;
   const remarks = [
     restored > 0 && restored < keys && `${restored.toLocaleString("en")} restored`,
     !complete && "interrupted, or still running",
@@ -92,12 +128,12 @@ function createRow(deletion) {
   const canUndo = restored < keys && mayWritePrefix(prefix);
   return element(
     "tr",
-    {},
+    { "data-id": id, "data-focus": `#deletions [data-id="${id}"] button, #deletions [data-id="${id}"] a` },
     element("th", { scope: "row", class: "key" }, element("a", { href: buildKeysUrl(prefix) }, ...label)),
     element("td", {}, formatCount(keys, "key"), element("span", { class: "note" }, remarks.map((text) => `, ${text}`).join(""))),
     element("td", { class: "author", "data-label": "by" }, ...renderKey(author, AUTHOR_CHARACTERS)),
     element("td", {}, relativeTime(new Date(time))),
-    element("td", { class: "wide" }, relativeTime(new Date(expiresAt), { pastText: "expired" })),
+    element("td", { "data-label": "Undo expires" }, relativeTime(new Date(expiresAt), { pastText: "expired" })),
     element(
       "td",
       { class: "actions" },

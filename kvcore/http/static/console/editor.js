@@ -2,23 +2,27 @@
  * The editor of one key. A save or delete is conditional on the version that the editor shows.
  */
 
+import { ActionQueue } from "./actions.js";
 import { buildKeysUrl } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
-import { hasScope, mayWrite } from "./caller.js";
+import { adviseOtherToken, explainReadOnly, hasScope, isOutsidePrefixes, mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
 import { renderConflict } from "./conflict.js";
 import { copy, download } from "./copy.js";
 import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { FROM_STORE, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
+import { getActiveLayer } from "./focus.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
 import { openHistory } from "./history.js";
 import { startMenu } from "./menu.js";
-import { clearNotices, hideErrorWhen, showError, showResult } from "./notices.js";
+import { clearNotices, hideErrorWhen, isInSight, showError, showPageError, showResult } from "./notices.js";
+import { describeChange, hasContent } from "./ownchanges.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
 import { beginCurlCommand } from "./token.js";
+import { parseTtl } from "./ttl.js";
 import { offerUndo } from "./undo.js";
 import {
   TEXT_TYPE,
@@ -40,14 +44,25 @@ import {
 /** @typedef {import("./entries.js").Condition} Condition */
 /** @typedef {import("./entries.js").Entry} Entry */
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
+/**
+ * @typedef {object} Draft what the form had when the user pressed "Save"
+ * @property {string} key
+ * @property {import("./valuefield.js").EditedValue} edited
+ * @property {string} ttlText
+ */
+/**
+ * @typedef {object} Override how to save or delete after a conflict or an outage
+ * @property {Condition} condition
+ * @property {string | null} expiry applies unless the user has entered a time to live
+ * @property {Entry | null} [remote] what somebody else has left in the key; missing if that is not known
+ */
 
 const BUSY_POLL_MS = 50;
 /** The node refuses a name, a value, a media type or a time to live with these statuses. */
 const REFUSAL_STATUSES = [400, 403, 413, 414, 415, 422];
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
+const CONFLICT_MESSAGE = "The key has changed in the meantime. Your change was not made.";
 const CHARSET_MESSAGE = "This text needs UTF-8, so it was not saved. Set charset=utf-8 in the media type, or use ASCII.";
-/** @type {Record<string, number>} */
-const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400, w: 604_800 };
 
 /** @type {HTMLFormElement} */
 const form = byId("key-form");
@@ -58,11 +73,21 @@ const mediaTypeField = byId("media-type");
 /** @type {HTMLInputElement} */
 const ttlField = byId("ttl");
 
-/** The key in the editor, "new" for one that does not exist yet, or null. @type {KeyMetadata | "new" | null} */
+/** The key in the editor, "new" for one that does not exist yet, or null. @type {Entry | "new" | null} */
 let current = null;
+/** When the editor got `current`, in the milliseconds of `performance.now`. */
+let currentSince = 0;
 /** Numbers the loads, so that a late response does not replace a newer one. */
 let loadSequence = 0;
-let isBusy = false;
+const writes = new ActionQueue();
+/** What the last save has written. @type {Entry | null} */
+let lastSaved = null;
+/**
+ * The saves of `current` whose responses were lost.
+ *
+ * @type {{draft: Draft, content: import("./ownchanges.js").Content, removals: import("./undo.js").Removal[]}[]}
+ */
+let lostSaves = [];
 /** The key that was opened, even if it does not exist. @type {string | null} */
 let openedKey = null;
 /** The entry that somebody else wrote during the edit; null: deleted. @type {Entry | null} */
@@ -94,14 +119,12 @@ export function startEditor(callback) {
     event.preventDefault(); // the form would save the key before it has a value
     focusValue();
   });
+  ttlField.addEventListener("input", () => ttlField.setCustomValidity("")); // "Save" checks the text again
   byId("delete").addEventListener("click", () => void remove());
   byId("rename").addEventListener("click", () => void renameOrDuplicate(true));
   byId("duplicate").addEventListener("click", () => void renameOrDuplicate(false));
   byId("history-open").addEventListener("click", () => void openHistory(currentKey()));
-  byId("show-newer").addEventListener("click", () => {
-    showRemoteEntry(currentKey(), remoteEntry);
-    byId("main").focus({ preventScroll: true }); // the button is gone
-  });
+  byId("show-newer").addEventListener("click", () => showRemoteEntry(currentKey(), remoteEntry));
   byId("copy-key").addEventListener("click", () => void copy(currentKey(), "the key"));
   byId("copy-value").addEventListener("click", () => void copy(getValueText(), "the value"));
   byId("copy-version").addEventListener(
@@ -122,7 +145,7 @@ export function startEditor(callback) {
     if (event.key.toLowerCase() !== "s" || !(event.ctrlKey || event.metaKey) || byId("view-keys").hidden || form.hidden)
       return;
     event.preventDefault();
-    if (!isActing()) form.requestSubmit();
+    if (getActiveLayer() === document.body) form.requestSubmit(); // a dialog hides the draft
   });
 }
 
@@ -171,6 +194,10 @@ export async function startNewKey(name) {
   show("new");
   keyField.value = name;
   keyField.focus();
+  if (isOutsidePrefixes(name)) {
+    showError("key-alert", explainReadOnly(name), adviseOtherToken());
+    hideErrorWhen("key-alert", () => !isOutsidePrefixes(keyField.value));
+  }
   return true;
 }
 
@@ -198,13 +225,22 @@ export function closeIfDeleted(isDeleted) {
 /** @param {Entry | "new" | null} entry */
 function show(entry, isUpdate = false) {
   openedKey = null;
-  current = entry;
+  setCurrent(entry);
   ttlField.value = "";
+  ttlField.setCustomValidity("");
+  setText(byId("read-only"), isWritable() ? "" : explainReadOnly(entry.key));
   form.classList.toggle("cannot-write", !isWritable());
   setReadOnly(!isWritable());
   if (entry === "new") showValue(new Uint8Array(), "application/json");
   else showValue(entry?.value ?? new Uint8Array(), entry?.media_type ?? "", isUpdate);
   showProperties();
+}
+
+/** @param {Entry | "new" | null} entry */
+function setCurrent(entry) {
+  current = entry;
+  currentSince = performance.now();
+  lostSaves = [];
 }
 
 function showProperties() {
@@ -265,13 +301,27 @@ export async function refreshKey(key, changes) {
   if (isActing() || current !== previous || (previous?.key ?? openedKey) !== key)
     return refreshKey(key, changes);
   if ((remote?.version ?? "") === version) return;
+  if (adoptLostSave(remote)) return;
   if (!isUnsaved()) return showRemoteEntry(key, remote);
   remoteEntry = remote;
-  showNotice(`Somebody else ${remote ? "changed" : "deleted"} this key. Your edits are not saved.`);
+  showNotice(`${describeRemote(remote)} Your edits are not saved.`);
+}
+
+/**
+ * Return a sentence that says what has happened to the open key since the editor got it.
+ *
+ * @param {Entry | null} remote
+ */
+function describeRemote(remote) {
+  const shown = /** @type {Entry} */ (current);
+  if (remote === null && hasPassed(shown.expires_at)) return "This key has expired.";
+  // That is also how a key looks that the user has deleted with its folder, and brought back with "Undo".
+  if (hasContent(remote, shown)) return "This key was written again, with the same value.";
+  return describeChange(shown.key, remote, currentSince);
 }
 
 function isActing() {
-  return isBusy || byId("confirm").open || byId("rename-dialog").open;
+  return writes.isBusy || byId("confirm").open || byId("rename-dialog").open;
 }
 
 /**
@@ -307,16 +357,13 @@ function showNotice(text) {
 // --- saving and deleting --------------------------------------------------------------------------------------------
 
 /**
- * @param {Condition} [condition]
- * @param {string | null} [keptExpiry] applies unless the user has entered a time to live
- * @param {string | null} [replacedType] the media type of the value that the save replaces, or null if there is none
+ * Save what the form has now. If an earlier save is still running, this save follows it.
+ *
+ * @param {Override} [override]
  */
-async function save(
-  condition = current === "new" ? { isNew: true } : { version: /** @type {KeyMetadata} */ (current).version },
-  keptExpiry = current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at,
-  replacedType = current === "new" ? null : /** @type {KeyMetadata} */ (current).media_type,
-) {
-  if (isBusy || !form.reportValidity()) return; // "Save anyway" does not submit the form
+async function save(override) {
+  ttlField.setCustomValidity(parseTtl(ttlField.value).mistake ?? "");
+  if (!form.reportValidity()) return; // "Save anyway" does not submit the form
   clearNotices();
   const syntaxError = findSyntaxError();
   if (syntaxError !== null) return warnOfInvalidJson(syntaxError);
@@ -324,38 +371,92 @@ async function save(
   quotePlainWords();
   if (hasWrongCharset()) return warnOfWrongCharset();
 
-  const ttl = getTtl();
-  const previous = current;
-  const edited = getEditedValue();
-  const entry = {
-    key: currentKey(),
-    value: edited.value,
-    media_type: mediaTypeField.value.trim() || "application/octet-stream",
-    expires_at: ttlField.value === "" ? keptExpiry : null,
-  };
+  const draft = { key: currentKey(), edited: getEditedValue(), ttlText: ttlField.value };
+  const shown = current;
+  const getBase = followSaves();
+  const replaced = override?.remote === undefined ? shown : override.remote;
+  if (!(await confirmMediaType(replaced?.media_type, getMediaType(draft)))) return;
 
-  if (!(await confirmMediaType(replacedType, entry.media_type))) return;
+  await writes.add("Saving…", async () => {
+    const base = getBase();
+    const isRepeated = base !== shown && base === current && !isUnsaved();
+    if (!isRepeated) await write(draft, base, base === shown ? override : undefined);
+  });
+}
+
+/** Return a function that returns the entry in the editor now, or what the saves before that call have made of it. */
+function followSaves() {
+  const [shown, key, savedBefore] = [/** @type {Entry | "new"} */ (current), currentKey(), lastSaved];
+  return () => (lastSaved !== savedBefore && lastSaved.key === key ? lastSaved : shown);
+}
+
+/** @param {Draft} draft */
+function getMediaType({ edited }) {
+  return edited.mediaType.trim() || "application/octet-stream";
+}
+
+/**
+ * @param {Draft} draft
+ * @param {Entry | "new"} base what the user has edited
+ * @param {Override} [override]
+ */
+async function write(draft, base, override) {
+  const baseCondition = base === "new" ? { isNew: true } : { version: base.version };
+  const { condition, expiry, remote } = override ?? { condition: baseCondition, expiry: base.expires_at ?? null };
+  const { key, edited, ttlText } = draft;
+  const { ttl } = parseTtl(ttlText);
+  const entry = {
+    key,
+    value: edited.value,
+    size: edited.value.length,
+    media_type: getMediaType(draft),
+    expires_at: ttlText.trim() === "" ? expiry : null,
+  };
+  const content = { ...entry, ttl };
+  const removals = remote ? [{ entry: remote, replacement: content }] : [];
 
   // The node accepts an expiry that has passed, and drops the value. Only a condition on the version prevents that.
   if (condition.version === undefined && hasPassed(entry.expires_at)) return warnOfExpiry(condition);
 
-  isBusy = true;
   try {
-    const { value, ...rest } = entry;
-    const metadata = { ...rest, version: await writeEntry({ ...entry, ttl }, condition), size: value.length };
-    if (ttl !== undefined) metadata.expires_at = await readExpiry(metadata, ttl);
-    if (current === previous) {
-      current = metadata;
-      ttlField.value = "";
-      markValueSaved(edited);
-      showPropertiesKeepingSaveInView();
-    }
-    showResult(`Saved ${formatKey(metadata.key)}.`);
-    onChange(metadata.key, metadata, current === metadata);
+    const saved = { ...entry, version: await writeEntry(content, condition) };
+    if (ttl !== undefined) saved.expires_at = await readExpiry(saved, ttl);
+    showSaved(draft, saved, current === base, removals);
   } catch (error) {
-    await showFailure(error, previous, entry.key, "Save anyway", save);
+    if (error.isUncertain && current === base) lostSaves.push({ draft, content, removals });
+    if (error.isUncertain && remote) offerUndo(`${formatKey(key)} may have been replaced.`, removals);
+    await showFailure(error, base, key, { name: "Saving", label: "Save anyway", retry: save, repeat: () => write(draft, current) });
   }
-  isBusy = false;
+}
+
+/**
+ * @param {Draft} draft
+ * @param {Entry} saved
+ * @param {boolean} isShown the user has not opened another key in the meantime
+ * @param {import("./undo.js").Removal[]} removals the value of somebody else that the save has replaced
+ */
+function showSaved(draft, saved, isShown, removals) {
+  lastSaved = saved;
+  if (isShown) {
+    setCurrent(saved);
+    if (ttlField.value === draft.ttlText) ttlField.value = "";
+    markValueSaved(draft.edited);
+    byId("key-alert").hidden = true;
+    showPropertiesKeepingSaveInView();
+  }
+  offerUndo(`Saved ${formatKey(saved.key)}${removals.length > 0 ? ", and replaced the other value" : ""}.`, removals);
+  onChange(saved.key, saved, isShown);
+}
+
+/**
+ * If an entry comes from a save whose response was lost, show that this save has succeeded, and return true.
+ *
+ * @param {Entry | null} remote
+ */
+function adoptLostSave(remote) {
+  const lost = lostSaves.findLast(({ draft, content }) => draft.key === remote?.key && hasContent(remote, content));
+  if (lost) showSaved(lost.draft, remote, true, lost.removals);
+  return lost !== undefined;
 }
 
 /** After the first save, the heading has the key. A long key takes several lines, which push the form down. */
@@ -382,7 +483,7 @@ async function readExpiry({ key, version }, ttl) {
 
 /** @param {Condition} condition */
 function warnOfExpiry(condition) {
-  const saveWithoutExpiry = () => void save(condition, null, null);
+  const saveWithoutExpiry = () => void save({ condition, expiry: null, remote: null });
   showError("key-alert", `${EXPIRED_MESSAGE} Your change was not made.`, button("Save anyway", saveWithoutExpiry));
 }
 
@@ -415,14 +516,14 @@ function hideErrorAfterEdit() {
 
 /** @param {boolean} isRename */
 async function renameOrDuplicate(isRename) {
-  if (isBusy || !(await confirmDiscard())) return;
+  const key = currentKey();
+  await writes.wait(); // a running save decides what is copied, and whether any edits are unsaved
+  if (current === null || currentKey() !== key || !(await confirmDiscard())) return;
 
   const previous = current;
-  const key = currentKey();
   const onDone = (/** @type {Entry} */ entry) => {
     clearNotices();
     if (current === previous) show(entry);
-    showResult(`${isRename ? "Renamed" : "Copied"} ${formatKey(key)} to ${formatKey(entry.key)}.`);
     onChange(entry.key, entry, current === entry);
     if (isRename) onChange(key, null, false);
   };
@@ -430,45 +531,57 @@ async function renameOrDuplicate(isRename) {
 }
 
 async function remove() {
-  const { key, version } = /** @type {KeyMetadata} */ (current);
-  if (await confirmAction("Delete", `Delete the key ${formatKey(key)}?`)) await removeIf({ version });
+  const getBase = followSaves();
+  const remark = isUnsaved() && !writes.isBusy ? " “Undo” cannot bring back your unsaved changes." : "";
+  if (!(await confirmAction("Delete", `Delete the key ${formatKey(currentKey())}?${remark}`))) return;
+
+  clearNotices();
+  await writes.add("Deleting…", () => removeEntry(/** @type {Entry} */ (getBase())));
 }
 
-/** @param {Condition} condition */
-async function removeIf(condition) {
-  if (isBusy) return;
-  clearNotices();
-  const previous = current;
-  const key = currentKey();
-  isBusy = true;
+/**
+ * @param {Entry} base what the user has seen
+ * @param {Override} [override]
+ */
+async function removeEntry(base, override) {
+  const { key } = base;
+  const removals = [{ entry: override?.remote ?? base }];
   try {
-    const entry = await deleteEntry(key, condition.isNew ? {} : condition);
-    if (current === previous) show(null);
-    offerUndo(`Deleted ${formatKey(key)}.`, entry ? [entry] : []);
-    onChange(key, null, current === null);
+    await deleteEntry(key, override?.condition ?? { version: base.version });
+    const isShown = current === base;
+    if (isShown) show(null);
+    offerUndo(`Deleted ${formatKey(key)}.`, removals);
+    onChange(key, null, isShown);
   } catch (error) {
-    await showFailure(error, previous, key, "Delete anyway", removeIf);
+    if (error.isUncertain) offerUndo(`${formatKey(key)} may have been deleted.`, removals);
+    const retry = (/** @type {Override} */ next) => {
+      clearNotices();
+      return writes.add("Deleting…", () => removeEntry(base, next));
+    };
+    await showFailure(error, base, key, { name: "Deleting", label: "Delete anyway", retry, repeat: () => removeEntry(current) });
   }
-  isBusy = false;
 }
 
 /**
  * Show why a key was not written or deleted. If somebody else has changed it, show what it is now.
  *
  * @param {unknown} error
- * @param {KeyMetadata | "new" | null} previous what the editor showed
+ * @param {Entry | "new"} previous what the editor showed
  * @param {string} key
- * @param {string} label of the button that ignores what others have changed
- * @param {(condition: Condition, keptExpiry?: string | null, replacedType?: string | null) => Promise<void>} retry
+ * @param {object} action
+ * @param {"Saving" | "Deleting"} action.name
+ * @param {string} action.label of the button that ignores what others have changed
+ * @param {(override: Override) => Promise<unknown>} action.retry what that button does
+ * @param {() => Promise<void>} action.repeat sends the action again, for the entry that the editor has now
  */
-async function showFailure(error, previous, key, label, retry) {
+async function showFailure(error, previous, key, { name, label, retry, repeat }) {
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
   const remote = isConflict ? await readEntry(key).catch((readError) => readError) : error;
   const differences = remote?.value ? await renderConflict(remote, getEditedValue(), previous.expires_at ?? null) : [];
-  if (current !== previous) {
-    showError("key-alert", `The key ${formatKey(key)} was not changed: ${/** @type {Error} */ (error).message}`);
-    return;
-  }
+  if (isConflict && current === previous && adoptLostSave(remote)) return repeat();
+
+  if (current !== previous || !isInSight("key-alert"))
+    return showPageError(`${name} ${formatKey(key)}`, isConflict ? CONFLICT_MESSAGE : error);
   if (remote instanceof Error) {
     const health = currentHealth();
     const canQueue = health?.can_queue_writes && health.components.queue?.status === "up";
@@ -476,7 +589,7 @@ async function showFailure(error, previous, key, label, retry) {
     const retryPrompt = isQueueOffered
       ? [
           "The queue can still take the change, without a check whether somebody else has changed the key.",
-          button(label, () => void retry({})),
+          button(label, () => void retry({ condition: {}, expiry: previous.expires_at ?? null })),
         ]
       : [];
     showError("key-alert", remote, ...retryPrompt);
@@ -487,23 +600,29 @@ async function showFailure(error, previous, key, label, retry) {
   // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
   const expiry = previous === "new" ? null : (remote ?? previous).expires_at;
   const hasExpired = remote === null && hasPassed(expiry);
-  const message = hasExpired ? EXPIRED_MESSAGE : `Somebody else ${remote ? "changed" : "deleted"} this key.`;
   const discard = () => {
     clearNotices();
     show(remote);
     onChange(key, remote, true);
     refreshKey(key, null).catch((readError) => showError("key-alert", readError)); // it may have changed again
   };
+  if (name === "Deleting" && remote === null) {
+    const reason = describeRemote(remote);
+    discard();
+    return showResult(`${formatKey(key)} was already gone. ${reason}`);
+  }
+
+  const message = previous === "new" ? "This key already exists." : hasExpired ? EXPIRED_MESSAGE : describeRemote(remote);
   const condition = remote === null ? { isNew: true } : { version: remote.version };
   showError(
     "key-alert",
-    `${current === "new" ? "This key already exists." : message} Your change was not made.`,
+    `${message} Your change was not made.`,
     ...differences,
     element(
       "div",
       { class: "row" },
       button("Discard my change", discard),
-      button(label, () => void retry(condition, hasExpired ? null : expiry, remote?.media_type ?? null)),
+      button(label, () => void retry({ condition, expiry: hasExpired ? null : expiry, remote })),
     ),
   );
   hideErrorWhen("key-alert", () => currentKey() !== key); // the user has given a new key another name
@@ -515,23 +634,13 @@ function currentKey() {
   return current === "new" || current === null ? keyField.value : current.key;
 }
 
-/** Return the time to live that the user has entered, in seconds, or undefined. */
-function getTtl() {
-  const text = ttlField.value.trim().toLowerCase();
-  if (text === "" || text === "never") return undefined;
-
-  let seconds = 0;
-  for (const [, number, unit] of text.matchAll(/([0-9]+) *([smhdw]?)/g)) seconds += Number(number) * UNIT_S[unit || "s"];
-  return seconds;
-}
-
 function isWritable() {
   return current === null || current === "new" || mayWrite(current.key);
 }
 
 function isUnsaved() {
   const isNewType = current !== null && current !== "new" && mediaTypeField.value !== current.media_type;
-  return current !== null && (isValueChanged() || ttlField.value !== "" || isNewType);
+  return current !== null && (isValueChanged() || ttlField.value.trim() !== "" || isNewType);
 }
 
 async function confirmDiscard() {

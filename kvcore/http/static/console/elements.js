@@ -66,6 +66,22 @@ export function updateChildren(parent, children) {
 }
 
 /**
+ * Add and remove children without moving the others, so that the browser keeps the focus and the scroll position.
+ *
+ * @param {Element} parent
+ * @param {Element[]} children
+ */
+export function syncChildren(parent, children) {
+  const childrenToKeep = new Set(children);
+  for (const child of [...parent.children]) if (!childrenToKeep.has(child)) child.remove();
+  let next = parent.firstElementChild;
+  for (const child of children) {
+    if (child === next) next = child.nextElementSibling;
+    else parent.insertBefore(child, next);
+  }
+}
+
+/**
  * Set the text if it is different. A screen reader reads a live region again even if it gets the same text.
  *
  * @param {Element} parent

@@ -5,11 +5,14 @@
  */
 
 import { Problem, request, requestJson } from "./api.js";
+import { hasContent, hasLostChange, trackChange } from "./ownchanges.js";
 import { encodeBase64 } from "./value.js";
 
 export const FROM_STORE = { "Cache-Control": "no-cache" };
 /** For requests that can carry many megabytes. */
 export const VALUES_TIMEOUT_MS = 120_000;
+/** For requests that only add to a message, which must not wait long for them. */
+const BRIEF = { isBackground: true, timeoutMs: 3000 };
 const JSON_HEADERS = { "Content-Type": "application/json" };
 
 /**
@@ -86,7 +89,7 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
  * @returns {Promise<string>}
  * @throws {Problem}
  */
-export async function writeEntry({ key, value, media_type: mediaType, expires_at: expiresAt, ttl }, condition) {
+export function writeEntry({ key, value, media_type: mediaType, expires_at: expiresAt, ttl }, condition) {
   let target = buildKeyTarget(key);
   if (ttl !== undefined) target += `&ttl=${ttl}`;
   else if (expiresAt !== null) target += `&expires_at=${encodeURIComponent(expiresAt)}`;
@@ -94,12 +97,15 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
   /** @type {Record<string, string>} */
   const headers = mediaType ? { "Content-Type": mediaType } : {};
   const body = new Blob([/** @type {BlobPart} */ (value)]);
-  const response = await write(target, condition, { method: "PUT", headers, body });
-  return (await response.json()).data.version;
+  const content = { value, size: value.length, media_type: mediaType, expires_at: expiresAt, ttl };
+  return changeKey(key, content, condition, async () => {
+    const { data } = await write(target, condition, { method: "PUT", headers, body }, requestJson);
+    return data.version;
+  });
 }
 
 /**
- * Write an entry under another key in one transaction, and return the copy. A transaction is never queued.
+ * Write an entry under another key in one transaction, and return the copy.
  *
  * @param {Entry} source must still be current
  * @param {string} key must be new, or have `replacedVersion`
@@ -108,40 +114,103 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
  * @throws {Problem}
  */
 export async function copyEntry(source, key, { deletesSource, replacedVersion }) {
-  const put = {
-    op: "put",
-    key,
-    value_base64: encodeBase64(source.value),
-    media_type: source.media_type,
-    expires_at: source.expires_at ?? undefined,
-    ...(replacedVersion ? { if_match: replacedVersion } : { if_none_match: "*" }),
-  };
-  const operations = [put, { op: deletesSource ? "delete" : "check", key: source.key, if_match: source.version }];
-
-  const { data } = await requestJson("/batch?ack=stored", {
-    method: "POST",
-    headers: { ...JSON_HEADERS, ...idempotencyHeader() },
-    body: JSON.stringify({ atomic: true, operations }),
-    scope: "write",
-    timeoutMs: VALUES_TIMEOUT_MS,
-  });
-  return { ...source, key, version: data[0].version };
+  const copy = { ...source, key };
+  const operation = { op: deletesSource ? "delete" : "check", key: source.key, if_match: source.version };
+  // A copy with the same content does not prove a rename, because the key may have had that content before.
+  const isRestDone = async () => !deletesSource || (await readEntry(source.key, { ...BRIEF, minVersion: source.version })) === null;
+  const send = () => putInTransaction(copy, replacedVersion, operation, isRestDone);
+  return { ...copy, version: await (deletesSource ? trackChange((each) => each === source.key, null, send) : send()) };
 }
 
 /**
- * Delete a key. Return the entry that was deleted, or null if it is not known.
+ * Undo a rename that has replaced an entry, in one transaction.
+ *
+ * @param {Entry} replaced
+ * @param {Entry} renamed must still be current
+ * @param {string} oldKey must be new, and receives `renamed`
+ * @throws {Problem}
+ */
+export async function undoRename(replaced, renamed, oldKey) {
+  await putInTransaction(replaced, renamed.version, buildPut({ ...renamed, key: oldKey }));
+}
+
+/**
+ * Write an entry together with another operation, and return its version. A transaction is never queued.
+ *
+ * @param {Entry} entry
+ * @param {string | undefined} replacedVersion missing if the key must be new
+ * @param {object} other
+ * @param {() => Promise<boolean>} [isRestDone] see `changeKey`
+ */
+function putInTransaction(entry, replacedVersion, other, isRestDone) {
+  const send = async () => {
+    const { data } = await requestJson("/batch?ack=stored", {
+      method: "POST",
+      headers: { ...JSON_HEADERS, ...idempotencyHeader() },
+      body: JSON.stringify({ atomic: true, operations: [buildPut(entry, replacedVersion), other] }),
+      scope: "write",
+      timeoutMs: VALUES_TIMEOUT_MS,
+    });
+    return data[0].version;
+  };
+  return changeKey(entry.key, entry, { version: replacedVersion }, send, isRestDone);
+}
+
+/**
+ * @param {Entry} entry
+ * @param {string} [replacedVersion] missing if the key must be new
+ */
+function buildPut({ key, value, media_type: mediaType, expires_at: expiresAt }, replacedVersion) {
+  return {
+    op: "put",
+    key,
+    value_base64: encodeBase64(value),
+    media_type: mediaType,
+    expires_at: expiresAt ?? undefined,
+    ...(replacedVersion ? { if_match: replacedVersion } : { if_none_match: "*" }),
+  };
+}
+
+/**
+ * Delete a key.
  *
  * @param {string} key
  * @param {Condition} condition
- * @returns {Promise<Entry | null>}
  * @throws {Problem}
  */
 export async function deleteEntry(key, condition) {
-  const { version } = condition;
-  // Read the entry for "Undo". If that fails, delete the key anyway, without offering an undo.
-  const entry = version ? await readEntry(key, { isBackground: true, minVersion: version }).catch(() => null) : null;
-  await write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" });
-  return entry && entry.version === version ? entry : null;
+  await changeKey(key, null, condition, () => write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" }));
+}
+
+/**
+ * Send the change of one key, and return the new version.
+ *
+ * If the response is lost, the key itself shows whether the change was made. If the key cannot be read either, the user
+ * tries again. That attempt fails its condition if the first attempt has arrived, so the key is read then too.
+ *
+ * @param {string} key
+ * @param {import("./ownchanges.js").Content | null} content what the change leaves in the key; null: no key
+ * @param {Condition} condition
+ * @param {() => Promise<any>} send
+ * @param {() => Promise<boolean>} isRestDone whether the other operation of a transaction was applied
+ * @returns {Promise<any>}
+ */
+function changeKey(key, content, condition, send, isRestDone = async () => true) {
+  const findResult = async () => {
+    const entry = await readEntry(key, { ...BRIEF, minVersion: condition.version });
+    const isUnchanged = entry !== null && entry.version === condition.version;
+    return !isUnchanged && hasContent(entry, content) && (await isRestDone()) ? { version: entry?.version } : null;
+  };
+  return trackChange((each) => each === key, content, async () => {
+    try {
+      return await send();
+    } catch (error) {
+      const mayBeMade = error.isUncertain || (error.status === 412 && hasLostChange(key));
+      const result = mayBeMade ? await findResult().catch(() => null) : null;
+      if (result === null) throw error;
+      return result.version;
+    }
+  });
 }
 
 /**
@@ -155,12 +224,35 @@ export async function deleteEntry(key, condition) {
 export async function* deletePrefix(prefix, canUndo) {
   const query = new URLSearchParams({ prefix, limit: "1000", ack: "stored", undo: String(canUndo) });
   const headers = idempotencyHeader();
+  const deletePage = () => writePage(`/keys?${query}`, { method: "DELETE", headers }, query.has("cursor"));
+  // Only a response has the id for "Undo". With its idempotency key, a repeated request continues the same deletion.
+  const repeatIfLost = (/** @type {Problem} */ error) => {
+    if (!error.isUncertain || error.type !== "") throw error;
+    return deletePage().catch(() => Promise.reject(error));
+  };
+
+  let total = 0;
   for (;;) {
-    const { data, cursor } = await writePage(`/keys?${query}`, { method: "DELETE", headers }, query.has("cursor"));
-    yield data;
+    const covers = (/** @type {string} */ key) => key.startsWith(prefix);
+    const { data, cursor } = await trackChange(covers, null, () => deletePage().catch(repeatIfLost));
+    // The keys of a page whose response was lost are counted only in the record of the deletion.
+    const recorded = cursor === null && data.deletion_id !== null ? await countDeleted(data.deletion_id) : 0;
+    const deleted = Math.max(data.deleted, recorded - total);
+    total += deleted;
+    yield { ...data, deleted };
     if (cursor === null) return;
     query.set("cursor", cursor);
   }
+}
+
+/**
+ * Return how many keys a deletion by prefix has deleted, or 0 if that is not known.
+ *
+ * @param {string} id
+ */
+async function countDeleted(id) {
+  const record = await requestJson(`/deletions/${id}`, BRIEF).catch(() => null);
+  return record?.data.keys ?? 0;
 }
 
 /**
@@ -182,7 +274,7 @@ async function writePage(target, options, hasBegun) {
 
 /** Return false if the node says that it keeps no deletions by prefix. */
 export async function keepsDeletions() {
-  const page = await requestJson("/deletions?limit=1", { isBackground: true, timeoutMs: 3000 }).catch(() => null);
+  const page = await requestJson("/deletions?limit=1", BRIEF).catch(() => null);
   return page?.enabled !== false;
 }
 
@@ -222,7 +314,8 @@ export function readHistory(key) {
  * @throws {Problem}
  */
 export async function readVersion(key, version) {
-  const response = await request(`${buildKeyTarget(key, "/history/value")}&version=${version}`, { scope: "read" });
+  const options = { scope: "read", timeoutMs: VALUES_TIMEOUT_MS };
+  const response = await request(`${buildKeyTarget(key, "/history/value")}&version=${version}`, options);
   const value = await response.arrayBuffer().catch(() => {
     throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
   });
@@ -233,13 +326,17 @@ export async function readVersion(key, version) {
  * Write a version of a key again.
  *
  * @param {string} key
- * @param {string} version
+ * @param {Version} version
  * @param {Condition} condition
  * @throws {Problem}
  */
-export async function revertEntry(key, version, condition) {
-  const body = JSON.stringify({ key, version });
-  await write("/history/revert", condition, { method: "POST", headers: JSON_HEADERS, body });
+export async function revertEntry(key, { version, size, media_type: mediaType }, condition) {
+  const options = { method: "POST", headers: JSON_HEADERS, body: JSON.stringify({ key, version }) };
+  const content = { size, media_type: mediaType, value: await readVersion(key, version) };
+  await changeKey(key, content, condition, async () => {
+    const { data } = await write("/history/revert", condition, options, requestJson);
+    return data.version;
+  });
 }
 
 /**
@@ -248,11 +345,12 @@ export async function revertEntry(key, version, condition) {
  * @param {string} target
  * @param {Condition} condition
  * @param {import("./api.js").Options} options
+ * @param {typeof request | typeof requestJson} sendRequest
  */
-async function write(target, condition, options) {
+function write(target, condition, options, sendRequest = request) {
   const headers = { ...options.headers, ...conditionHeaders(condition) };
   const send = (extraHeaders = {}, query = "") =>
-    request(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
+    sendRequest(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
   // A write without a condition must work while the store is down, even if `queue.default_ack` is `stored`.
   if (condition.version === undefined && !condition.isNew) return send({}, "&ack=accepted");
   return send(idempotencyHeader());

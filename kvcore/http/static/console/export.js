@@ -6,7 +6,7 @@ import { Problem } from "./api.js";
 import { download } from "./copy.js";
 import { byId, element, setText } from "./elements.js";
 import { formatBytes, formatCount, formatKey } from "./format.js";
-import { clearNotices, hideErrorWhen, hideObsoleteErrors, showError, showResult } from "./notices.js";
+import { clearNotices, hideErrorWhen, hideObsoleteErrors, showActionError, showError, showResult } from "./notices.js";
 import { Snapshot } from "./snapshot.js";
 
 /** The browser holds the whole file until it is complete. */
@@ -36,7 +36,7 @@ export async function exportFolder(prefix) {
     await saveFile(prefix, controller.signal);
   } catch (error) {
     showResult("The export has stopped. No file was saved.");
-    if (!controller.signal.aborted) showError("list-alert", error);
+    if (!controller.signal.aborted) showActionError("list-alert", "Exporting", error);
   }
   byId("export-bar").hidden = true;
   hideObsoleteErrors();
@@ -64,5 +64,5 @@ async function saveFile(prefix, signal) {
 
   const items = unreadableKeys.slice(0, MAX_LISTED_KEYS).map((key) => element("li", {}, formatKey(key)));
   const message = `The export lacks ${formatCount(unreadableKeys.length, "value")} that the node cannot read.`;
-  showError("list-alert", message, element("ul", {}, ...items));
+  showActionError("list-alert", "Exporting", message, element("ul", {}, ...items));
 }

@@ -7,10 +7,11 @@ import { mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { renderDiff, renderLines, splitLines } from "./diff.js";
-import { byId, element, setChildren, setProperties, setText } from "./elements.js";
-import { readHistory, readVersion, revertEntry } from "./entries.js";
+import { byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
+import { readEntry, readHistory, readVersion, revertEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, formatTimeSpan, relativeTime, renderKey } from "./format.js";
-import { showError, showResult } from "./notices.js";
+import { showError, showPageError, showResult } from "./notices.js";
+import { describeChange } from "./ownchanges.js";
 
 /** @typedef {import("./entries.js").Version} Version */
 
@@ -27,7 +28,10 @@ let isEnabled = false;
 let selected = 0;
 /** Numbers the loads, so that a late response does not replace a newer one. */
 let loadSequence = 0;
-let isBusy = false;
+/** When the versions were listed, in the milliseconds of `performance.now`. */
+let listedAt = 0;
+/** The keys whose restore is running. @type {Set<string>} */
+const restoring = new Set();
 /** @type {(key: string) => void} */
 let onRestore = () => {};
 
@@ -40,7 +44,7 @@ export function startHistory(callback) {
   onRestore = callback;
   byId("history-close").addEventListener("click", () => dialog.close());
   byId("history-view").addEventListener("change", () => void showVersion(selected));
-  byId("restore").addEventListener("click", () => void restore());
+  byId("restore").addEventListener("click", ignoreRepeats(() => void restore()));
   addEventListener("hashchange", () => dialog.close());
 }
 
@@ -62,6 +66,7 @@ export async function openHistory(name) {
 async function listVersions() {
   loadSequence += 1;
   const sequence = loadSequence;
+  listedAt = performance.now();
   const result = await readHistory(key).catch((error) => error);
   if (sequence !== loadSequence) return;
   setText(byId("history-note"), "");
@@ -172,22 +177,34 @@ async function readLines(version) {
 
 /** Restore the selected version, unless the key has changed since its versions were listed. */
 async function restore() {
-  const [name, { version, time, media_type: mediaType }, current] = [key, versions[selected], getCurrent()];
-  if (isBusy) return;
+  const [name, version, current, since] = [key, versions[selected], getCurrent(), listedAt];
+  if (restoring.has(name)) return showError("history-alert", "A restore of this key is still running. Wait for its result.");
   if (!isEnabled && current && !(await confirmAction("Restore", "The current value will be lost."))) return;
-  if (!(await confirmMediaType(current?.media_type, mediaType))) return;
-  isBusy = true;
+  if (!(await confirmMediaType(current?.media_type, version.media_type))) return;
+
+  // The user can close the dialog during the request, and open it for another key.
+  const isShown = () => dialog.open && key === name;
+  restoring.add(name);
   byId("history-alert").hidden = true;
   try {
     await revertEntry(name, version, current ? { version: current.version } : { isNew: true });
-    dialog.close();
-    showResult(`Restored ${formatKey(name)} as it was on ${formatDateTime(new Date(time))}.`);
+    if (isShown()) dialog.close();
+    showResult(`Restored ${formatKey(name)} as it was on ${formatDateTime(new Date(version.time))}.`);
     onRestore(name);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
-    const message = isConflict ? "Somebody else changed this key. Nothing was restored." : error;
-    showError(dialog.open ? "history-alert" : "key-alert", message);
-    if (isConflict) await listVersions();
+    const message = isConflict ? `${await describeConflict(name, since)} Nothing was restored.` : error;
+    if (isShown()) showError("history-alert", message);
+    else showPageError(`Restoring ${formatKey(name)}`, message);
+    if (isConflict && isShown()) await listVersions();
   }
-  isBusy = false;
+  restoring.delete(name);
+}
+
+/**
+ * @param {string} name
+ * @param {number} since when the versions were listed
+ */
+function describeConflict(name, since) {
+  return readEntry(name).then((entry) => describeChange(name, entry, since), () => "This key has changed.");
 }

@@ -2,13 +2,14 @@
  * The Keys view: the tree, and the editor of the key that the address names.
  */
 
-import { buildKeysUrl, isSameQuery, parseQuery } from "./address.js";
-import { getLimitingPrefixes } from "./caller.js";
+import { buildKeysUrl, isSameQuery, isTextQuery, parseQuery } from "./address.js";
+import { getLimitingPrefixes, isOutsidePrefixes } from "./caller.js";
 import { deleteChecked } from "./deletechecked.js";
 import { byId, element, setChildren, setText } from "./elements.js";
 import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
+import { getActiveLayer } from "./focus.js";
 import { getFolder } from "./folders.js";
-import { renderKey } from "./format.js";
+import { formatKey, renderKey } from "./format.js";
 import { startHistory } from "./history.js";
 import { clearNotices, showError } from "./notices.js";
 import { refreshTree, reloadTree, showTree, startTree, stopSearch, updateTree } from "./tree.js";
@@ -30,12 +31,6 @@ const keyWatcher = new Watcher(refreshKey, showState); // the open key can be ou
 let prefix = "";
 /** @type {import("./address.js").Query} */
 let search = null;
-/**
- * Set while `prefix` is the result of "Starts with". The next search covers `folder`, in which the user was before.
- *
- * @type {{prefix: string, folder: string} | null}
- */
-let prefixSearch = null;
 /** Until the user chooses how to match names, a `*` chooses "Pattern". `?` and `[` are too common in names. */
 let isModeChosen = false;
 /** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
@@ -52,25 +47,31 @@ export function startKeys() {
     event.preventDefault();
     clearNotices();
     const text = searchField.value;
-    const isPrefix = searchMode.value === "prefix";
-    const folder = prefixSearch?.folder ?? getAllowedFolder(prefix);
-    const nextPrefix = isPrefix ? text : folder;
-    prefixSearch = isPrefix ? { prefix: text, folder: text.startsWith(folder) ? folder : getWidestPrefix(text) } : null;
-    const nextSearch = isPrefix || text === "" ? null : { [searchMode.value]: text };
+    const folder = search?.within ?? getAllowedFolder(prefix);
+    const [nextPrefix, nextSearch] =
+      searchMode.value === "prefix"
+        ? [text, text === "" ? null : { within: text.startsWith(folder) ? folder : getWidestPrefix(text) }]
+        : [folder, text === "" ? null : { [searchMode.value]: text }];
     if (nextPrefix === prefix && isSameQuery(nextSearch, search)) void reloadTree();
     else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
   });
   searchMode.addEventListener("change", () => (isModeChosen = true));
   searchField.addEventListener("input", () => {
-    if (!isModeChosen) searchMode.value = searchField.value.includes("*") ? "match" : "search";
+    if (!isModeChosen) searchMode.value = guessMode();
   });
+  // The change feed may be unavailable.
+  document.addEventListener("keysrestored", () => void refreshOpenKey());
   addEventListener("keydown", (event) => {
     const target = /** @type {HTMLElement} */ (event.composedPath()[0]);
     const isTyping = target.isContentEditable || target.matches("input, textarea");
-    if (event.key !== "/" || byId("view-keys").hidden || isTyping) return;
+    if (event.key !== "/" || byId("view-keys").hidden || isTyping || getActiveLayer() !== document.body) return;
     event.preventDefault();
     searchField.focus();
   });
+}
+
+function guessMode() {
+  return searchField.value.includes("*") ? "match" : "search";
 }
 
 /**
@@ -96,10 +97,9 @@ export async function showKeys(parameters) {
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
   const requestedPrefix = parameters.get("prefix") ?? "";
   prefix = choosePrefix(requestedPrefix, key ?? newKey ?? "");
-  prefixSearch = prefixSearch?.prefix === requestedPrefix ? { ...prefixSearch, prefix } : null;
   search = parseQuery(parameters);
-  if (search !== null) [searchMode.value] = Object.keys(search);
-  searchField.value = searchMode.value === "prefix" ? prefix : (search?.[searchMode.value] ?? "");
+  showSearch();
+  showLimit(requestedPrefix);
   showTokenPrefixes();
   showPath();
   showWelcome(prefix);
@@ -112,6 +112,32 @@ export async function showKeys(parameters) {
   const isReplaced = await (key !== null ? openKey(key) : newKey !== null ? startNewKey(newKey) : closeEditor());
   if (!isReplaced && location.hash === requestedHash) location.replace(buildKeysUrl(prefix, previous, search));
   else if (location.hash === requestedHash) void keyWatcher.watch(key);
+}
+
+/** Fill the search form with what narrows the list. */
+function showSearch() {
+  // A prefix that is not a whole folder can only be the beginning of names.
+  const isPrefixSearch = search?.within !== undefined || getAllowedFolder(prefix) !== prefix;
+  if (isTextQuery(search)) [searchMode.value] = Object.keys(search);
+  else if (isPrefixSearch) searchMode.value = "prefix";
+  searchField.value = searchMode.value === "prefix" ? prefix : (search?.[searchMode.value] ?? "");
+  if (searchField.value !== "" && searchMode.value !== guessMode()) isModeChosen = true;
+}
+
+/**
+ * Say so if the token keeps the tree from showing all that the address names.
+ *
+ * @param {string} requested
+ */
+function showLimit(requested) {
+  const isLimited = requested !== "" && isOutsidePrefixes(requested);
+  const extent = prefix === requested ? "none" : "only some";
+  setText(byId("prefix-limit"), isLimited ? `Your token may read ${extent} of the keys that start with “${formatKey(requested)}”.` : "");
+}
+
+/** Return the query for a link to another folder. A text is searched there too, but "Starts with" ends. */
+function getCarriedQuery() {
+  return isTextQuery(search) ? search : null;
 }
 
 /**
@@ -150,7 +176,7 @@ function getWidestPrefix(name) {
 function showTokenPrefixes() {
   const hadFocus = byId("prefixes").contains(document.activeElement);
   const links = getLimitingPrefixes().map((each) =>
-    element("a", { class: "key", href: buildKeysUrl(each, {}, search), "aria-current": String(prefix.startsWith(each)) }, ...renderKey(each)),
+    element("a", { class: "key", href: buildKeysUrl(each, {}, getCarriedQuery()), "aria-current": String(prefix.startsWith(each)) }, ...renderKey(each)),
   );
   setChildren(byId("prefixes"), element("span", { class: "note" }, "Your prefixes:"), ...links);
   byId("prefixes").hidden = links.length === 0;
@@ -160,7 +186,7 @@ function showTokenPrefixes() {
 /** Show the prefix of the tree, with a link to each folder above it that the token may list. */
 function showPath() {
   const allowed = getLimitingPrefixes();
-  const mayList = (/** @type {string} */ name) => allowed.length === 0 || allowed.some((each) => name.startsWith(each));
+  const mayList = (/** @type {string} */ name) => !isOutsidePrefixes(name);
 
   const folders = [];
   for (let name = prefix; name && mayList(name) && folders.length < MAX_PATH_LINKS; name = getFolder(name.slice(0, -1)))
@@ -169,9 +195,9 @@ function showPath() {
   const parts = folders.map((name, index) => {
     const label = renderKey(name.slice(folders[index - 1]?.length), PATH_CHARACTERS);
     if (name === prefix) return element("strong", { class: "key" }, ...label);
-    return element("a", { class: "key", href: buildKeysUrl(name, {}, search) }, ...label);
+    return element("a", { class: "key", href: buildKeysUrl(name, {}, getCarriedQuery()) }, ...label);
   });
-  if (mayList("")) parts.unshift(element("a", { href: buildKeysUrl("", {}, search) }, "All keys"));
+  if (mayList("")) parts.unshift(element("a", { href: buildKeysUrl("", {}, getCarriedQuery()) }, "All keys"));
   setChildren(byId("path"), ...parts);
   byId("path").hidden = prefix === "" || allowed.includes(prefix);
 }
@@ -189,9 +215,13 @@ export function leaveKeys() {
  * @param {string} key
  */
 async function showRestored(key) {
-  await refreshKey(key, null).catch((error) => showError("key-alert", error));
-  byId("history-open").focus(); // the button that opened the dialog is gone if the key was missing
+  await refreshOpenKey();
+  if (key === selection.key) byId("history-open").focus(); // the button that opened the dialog is gone if the key was missing
   await reloadTree();
+}
+
+async function refreshOpenKey() {
+  if (selection.key !== undefined) await refreshKey(selection.key, null).catch((error) => showError("key-alert", error));
 }
 
 function showState() {
@@ -223,7 +253,7 @@ function setSelection(next) {
   byId("keys-link").href = buildKeysUrl(prefix, selection, search); // the way back from the other views
   byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: getAllowedFolder(name) }, search);
   byId("back").href = buildKeysUrl(prefix, {}, search);
-  setText(byId("back"), search === null ? "← All keys" : "← Search results");
+  setText(byId("back"), isTextQuery(search) ? "← Search results" : "← All keys");
   byId("search-clear").href = buildKeysUrl(prefix, selection);
   byId("view-keys").classList.toggle("has-key", "key" in next || "new" in next);
 }

@@ -8,6 +8,7 @@ import { listDeadLetters, startDeadLetters } from "./deadletters.js";
 import { listDeletions, startDeletions } from "./deletions.js";
 import { closeEditor } from "./editor.js";
 import { byId, setText } from "./elements.js";
+import { startFocus } from "./focus.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
@@ -84,6 +85,7 @@ byId("skip").addEventListener("click", (/** @type {Event} */ event) => {
   event.preventDefault(); // the fragment names the view, so it must not change
   byId("main").focus();
 });
+startFocus();
 startCaller();
 startNotices();
 startStatus();

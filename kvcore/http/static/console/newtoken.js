@@ -40,6 +40,7 @@ let isEdited = false;
 export function startNewToken(onClose) {
   form.addEventListener("input", updateFields);
   form.addEventListener("input", () => (isEdited = true));
+  byId("new-token-name").addEventListener("change", ({ target }) => (target.value = target.value.trim()));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     void create();
@@ -118,6 +119,7 @@ function updateFields() {
   const scopes = readScopes();
   scopeBoxes.at(-1).setCustomValidity(scopes.length === 0 ? "Choose at least one scope." : "");
   prefixField.setCustomValidity(checkPrefixes(readPrefixes()));
+  timeField.setCustomValidity(new Date(timeField.value) <= nodeNow() ? "Choose a time in the future." : "");
   byId("admin-needs-all").hidden = !scopes.includes("admin");
 }
 
@@ -159,10 +161,10 @@ async function create() {
     dialog.close();
     showSecret(data);
   } catch (error) {
-    const isUncertain = error.document.outcome === "unknown";
-    showError("new-token-alert", error, isUncertain ? "It is safe to press “Create token” again." : null);
+    if (error.isUncertain) error.advice = "The token may have been created. It is safe to press “Create token” again.";
+    showError("new-token-alert", error);
     // After an edit, the user still needs to know that the token may exist.
-    if (!isUncertain) hideErrorWhen("new-token-alert", () => isEdited);
+    if (!error.isUncertain) hideErrorWhen("new-token-alert", () => isEdited);
   } finally {
     form.ariaBusy = null;
     byId("new-token-cancel").disabled = false;

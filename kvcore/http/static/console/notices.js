@@ -4,19 +4,20 @@
  */
 
 import { Problem, resolveUrl } from "./api.js";
-import { describeCaller, hasScope } from "./caller.js";
+import { adviseOtherToken, hasScope } from "./caller.js";
 import { byId, element, ignoreRepeats, setChildren, setText } from "./elements.js";
 import { renderAddresses } from "./format.js";
+import { currentToken } from "./token.js";
 
 /** @typedef {import("./elements.js").Child} Child */
-/** @typedef {{text: string, run: () => void}} Undo `text` says what was deleted */
+/** @typedef {{text: string, run: () => void, subject?: string}} Undo `text` says what was deleted */
 
 const BUTTON_GAP_PX = 8;
 
 /** For the id of an alert, the check whether its error no longer applies. @type {Map<string, () => boolean>} */
 const obsoleteChecks = new Map();
 /** The oldest first. @type {Undo[]} */
-const undos = [];
+let undos = [];
 
 /** Connect the buttons, check the errors after each edit, and tell the style sheet how much space the result takes. */
 export function startNotices() {
@@ -44,9 +45,11 @@ export function clearNotices() {
  *
  * @param {string} text
  * @param {(() => void) | null} onUndo must show a result at once
+ * @param {string} [subject] what `onUndo` restores. It replaces an earlier undo with the same subject.
  */
-export function showResult(text, onUndo = null) {
-  if (onUndo !== null) undos.push({ text, run: onUndo });
+export function showResult(text, onUndo = null, subject = undefined) {
+  if (subject) undos = undos.filter((undo) => undo.subject !== subject);
+  if (onUndo !== null) undos.push({ text, run: onUndo, subject });
   byId("result").textContent = text;
 
   const undoText = undos.at(-1)?.text ?? "";
@@ -58,11 +61,19 @@ export function showResult(text, onUndo = null) {
   uncoverLastButtons();
 }
 
+/**
+ * Remove a result, unless another result has replaced it.
+ *
+ * @param {string} text
+ */
+export function hideResult(text) {
+  if (byId("result").textContent === text) showResult("");
+}
+
 /** @param {number} count of the newest undos */
 function dismiss(count) {
   undos.splice(-count);
   showResult("");
-  if (undos.length === 0) byId("main").focus({ preventScroll: true }); // the button is gone
 }
 
 /** On a phone, the result lies on top of the page. Scroll if the result covers the buttons at the end of a view. */
@@ -88,7 +99,7 @@ export function showError(alertId, error, ...paragraphs) {
   const alert = byId(alertId);
   const parts =
     error instanceof Problem
-      ? [element("strong", {}, renderTitle(error)), ...renderAddresses(error.detail ? `: ${error.detail}` : "")]
+      ? [element("strong", {}, renderTitle(error)), ...renderAddresses(error.detail ? `: ${getDetail(error)}` : "")]
       : [String(error)];
   const advice = error instanceof Problem ? getAdvice(error) : null;
   const requestId =
@@ -104,6 +115,41 @@ export function showError(alertId, error, ...paragraphs) {
   alert.hidden = false;
   alert.scrollIntoView({ block: "nearest" });
   obsoleteChecks.delete(alertId);
+}
+
+/**
+ * Show why an action has failed. If the user has gone elsewhere in the meantime, show that at the top of the page.
+ *
+ * @param {string} alertId
+ * @param {string} action names the action to a user who no longer sees it, such as "Saving a/b"
+ * @param {unknown} error
+ * @param {...Child} paragraphs
+ */
+export function showActionError(alertId, action, error, ...paragraphs) {
+  if (isInSight(alertId)) showError(alertId, error, ...paragraphs);
+  else showPageError(action, error, ...paragraphs);
+}
+
+/**
+ * Show at the top of the page, in any view, why an action has failed.
+ *
+ * @param {string} action
+ * @param {unknown} error
+ * @param {...Child} paragraphs
+ */
+export function showPageError(action, error, ...paragraphs) {
+  showError("page-alert", error, ...paragraphs);
+  byId("page-alert").prepend(element("h2", {}, action));
+  byId("page-alert").scrollIntoView({ block: "nearest" });
+}
+
+/**
+ * Return true if the user would see an error in an alert, because its view or dialog is shown.
+ *
+ * @param {string} alertId
+ */
+export function isInSight(alertId) {
+  return byId(alertId).parentElement.checkVisibility();
 }
 
 /**
@@ -139,7 +185,17 @@ function renderTitle({ type, title }) {
  * @param {Problem} problem
  */
 export function formatProblem(problem) {
-  return `${problem.title}: ${problem.detail.replace(/\.?$/, ".")} ${getAdvice(problem) ?? ""}`;
+  return `${problem.title}: ${getDetail(problem).replace(/\.?$/, ".")} ${getAdvice(problem) ?? ""}`;
+}
+
+/**
+ * Return the detail of a problem. The node refers to `/whoami`, which a user of the console need not know.
+ *
+ * @param {Problem} problem
+ */
+function getDetail({ status, detail, scope }) {
+  const isOutsidePrefixes = status === 403 && scope && hasScope(scope) && detail.includes("/whoami");
+  return isOutsidePrefixes ? "this is outside the prefixes of your token" : detail;
 }
 
 /**
@@ -147,14 +203,17 @@ export function formatProblem(problem) {
  *
  * @param {Problem} problem
  */
-function getAdvice({ status, scope, document }) {
+function getAdvice({ status, scope, document, advice, isUncertain }) {
+  if (advice) return advice;
   if (status === 401) return "Enter a valid token: press “Token” at the top.";
   const isBlocked = status === 403 || document.type?.endsWith("no-such-resource");
   if (isBlocked && scope === "admin" && hasScope("admin"))
     return "A proxy may block /admin for your network. Open the console of a node directly.";
-  if (status === 403 && scope) return `This needs the scope “${scope}”. ${describeCaller()} To use another token, press “Token” at the top.`;
+  if (status === 403 && scope && !hasScope(scope)) return `This needs the scope “${scope}”. ${adviseOtherToken()}`;
+  if (status === 403 && scope && currentToken()) return adviseOtherToken();
   if (document.type?.endsWith("unreadable-value")) return null; // another attempt would meet the same damage
   if (document.outcome === "not-applied") return "Nothing was changed. You can try again.";
-  if (document.outcome === "unknown") return "The change may have been made. Reload before you try again.";
+  // A reload would lose the user's draft and each "Undo".
+  if (isUncertain) return "The change may have been made. It is safe to try again.";
   return null;
 }

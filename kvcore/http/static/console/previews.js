@@ -7,7 +7,7 @@
 
 import { request } from "./api.js";
 import { hasPassed } from "./clock.js";
-import { element } from "./elements.js";
+import { byId, element } from "./elements.js";
 import { FROM_STORE } from "./entries.js";
 import { formatLine } from "./format.js";
 import { findRawMembers } from "./json.js";
@@ -220,5 +220,15 @@ function show(preview, { text, remark }) {
   const ellipsis = characters.length > MAX_CHARACTERS ? "…" : "";
   preview.textContent = formatLine(characters.slice(0, MAX_CHARACTERS).join("") + ellipsis);
   preview.classList.toggle("remark", text === undefined);
-  preview.parentElement.children[0].ariaDescription = preview.textContent; // screen readers skip the columns
+  describeRow(preview.parentElement);
+}
+
+/**
+ * Give the value in the row of a key to screen readers, which skip the columns, but only if values are shown.
+ *
+ * @param {Element} row
+ */
+export function describeRow(row) {
+  const description = (byId("show-values").checked && row.querySelector(".preview")?.textContent) || null;
+  if (row.children[0].ariaDescription !== description) row.children[0].ariaDescription = description;
 }

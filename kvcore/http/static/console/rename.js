@@ -7,22 +7,31 @@ import { button, byId, setChildren, setText } from "./elements.js";
 import { VALUES_TIMEOUT_MS, copyEntry, readEntry } from "./entries.js";
 import { getFolder } from "./folders.js";
 import { formatBytes, formatKey, renderKey } from "./format.js";
-import { showError } from "./notices.js";
+import { showError, showPageError } from "./notices.js";
+import { offerUndo } from "./undo.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
-/** @typedef {{key: string, isRename: boolean, onDone: (copy: Entry) => void}} Task */
+/**
+ * @typedef {object} Task
+ * @property {string} key
+ * @property {boolean} isRename
+ * @property {(copy: Entry) => void} onDone
+ * @property {boolean} [isBusy]
+ * @property {{name: string, source: Entry, replaced?: Entry}} [lost] the attempt whose response was lost
+ */
 
 /** @type {HTMLDialogElement} */
 const dialog = byId("rename-dialog");
 /** @type {HTMLInputElement} */
 const nameField = byId("rename-name");
 
-let isBusy = false;
+/** The task in the dialog. @type {Task | null} */
+let shown = null;
 
 /** Connect the dialog. */
 export function startRename() {
   // A request that has been sent cannot be cancelled, so the dialog stays to show the outcome.
-  const cancel = (/** @type {Event} */ event) => (isBusy ? event.preventDefault() : dialog.close());
+  const cancel = (/** @type {Event} */ event) => (shown?.isBusy ? event.preventDefault() : dialog.close());
   byId("rename-cancel").addEventListener("click", cancel);
   dialog.addEventListener("cancel", cancel);
   addEventListener("hashchange", cancel);
@@ -36,6 +45,8 @@ export function startRename() {
  * @param {Task} task
  */
 export function openRename(task) {
+  shown = task;
+  showBusy();
   for (const id of ["rename-heading", "rename-submit"]) setText(byId(id), task.isRename ? "Rename" : "Duplicate");
   setChildren(byId("rename-source"), ...renderKey(task.key));
   byId("rename-alert").hidden = true;
@@ -49,31 +60,61 @@ export function openRename(task) {
   nameField.setSelectionRange(getFolder(task.key).length, nameField.value.length);
 }
 
+function showBusy() {
+  nameField.readOnly = shown.isBusy ?? false;
+  byId("rename-form").ariaBusy = shown.isBusy ? "true" : null;
+}
+
 /**
  * @param {Task} task
  * @param {string} name
- * @param {string} [replacedVersion] of the key that has this name now, if the user has agreed to replace that key
+ * @param {Entry} [replaced] the entry that has this name now, if the user has agreed to replace it
  */
-async function submit(task, name, replacedVersion) {
-  if (isBusy) return;
-  if (name === task.key) return showFailure("Enter a name that differs from the current name.");
+async function submit(task, name, replaced) {
+  if (task.isBusy) return; // the same request is running, because the name cannot be edited meanwhile
+  if (name === task.key) return showFailure(task, "Enter a name that differs from the current name.");
 
-  isBusy = true;
+  task.isBusy = true;
+  showBusy();
   byId("rename-alert").hidden = true;
   try {
-    const source = await readEntry(task.key, { timeoutMs: VALUES_TIMEOUT_MS });
-    if (source === null) return showFailure(`The key ${formatKey(task.key)} no longer exists.`);
+    // If the lost attempt has renamed the key, only the page still knows the source.
+    const lost = task.lost?.name === name ? task.lost : undefined;
+    const source = lost?.source ?? (await readEntry(task.key, { timeoutMs: VALUES_TIMEOUT_MS }));
+    if (source === null) return showFailure(task, `The key ${formatKey(task.key)} no longer exists.`);
 
-    const copy = await copyEntry(source, name, { deletesSource: task.isRename, replacedVersion });
-    dialog.close();
-    task.onDone(copy);
+    await copy(task, name, source, replaced ?? lost?.replaced);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
-    if (isConflict) await showConflict(task, name).catch(showFailure);
-    else showFailure(error);
+    if (isConflict) await showConflict(task, name).catch((readError) => showFailure(task, readError));
+    else showFailure(task, error);
   } finally {
-    isBusy = false;
+    task.isBusy = false;
+    showBusy();
   }
+}
+
+/**
+ * @param {Task} task
+ * @param {string} name
+ * @param {Entry} source
+ * @param {Entry} [replaced]
+ * @throws {Problem}
+ */
+async function copy(task, name, source, replaced) {
+  const removals = replaced ? [{ entry: replaced, replacement: source, movedFrom: task.isRename ? task.key : undefined }] : [];
+  try {
+    const entry = await copyEntry(source, name, { deletesSource: task.isRename, replacedVersion: replaced?.version });
+    if (task === shown) dialog.close();
+    task.onDone(entry);
+  } catch (error) {
+    if (error.isUncertain) task.lost = { name, source, replaced };
+    else if (error.status === 412) task.lost = undefined;
+    if (error.isUncertain && replaced) offerUndo(`${formatKey(name)} may have been replaced.`, removals);
+    throw error;
+  }
+  const remark = replaced ? ", and replaced its value" : "";
+  offerUndo(`${task.isRename ? "Renamed" : "Copied"} ${formatKey(task.key)} to ${formatKey(name)}${remark}.`, removals);
 }
 
 /**
@@ -81,20 +122,23 @@ async function submit(task, name, replacedVersion) {
  * @param {string} name
  */
 async function showConflict(task, name) {
-  const existing = await readEntry(name);
-  if (existing === null) return showFailure("Somebody else changed the key at the same moment. Try again.");
+  const existing = await readEntry(name, { timeoutMs: VALUES_TIMEOUT_MS });
+  if (existing === null) return showFailure(task, "Somebody else changed the key at the same moment. Try again.");
 
   showFailure(
+    task,
     `The key ${formatKey(name)} already exists, with a value of ${formatBytes(existing.size)}. Nothing was changed.`,
-    button("Replace that key", () => void submit(task, name, existing.version), { class: "danger" }),
+    button("Replace that key", () => void submit(task, name, existing), { class: "danger" }),
   );
 }
 
 /**
+ * @param {Task} task
  * @param {unknown} error
  * @param {Element} [action]
  */
-function showFailure(error, action) {
+function showFailure(task, error, action) {
   // Browsers close a dialog at the second Escape, even if the page objects.
-  showError(dialog.open ? "rename-alert" : "key-alert", error, action);
+  if (task === shown && dialog.open) showError("rename-alert", error, action);
+  else showPageError(`${task.isRename ? "Renaming" : "Copying"} ${formatKey(task.key)}`, error, action);
 }

@@ -64,7 +64,7 @@ export function startToken(callbacks) {
     });
   byId("token-form").addEventListener("submit", (/** @type {Event} */ event) => {
     event.preventDefault();
-    void submit(field.value.trim());
+    void submit(extractToken(field.value));
   });
   byId("token-remove").addEventListener("click", () => void switchToken(""));
   byId("token-cancel").addEventListener("click", () => dialog.close());
@@ -97,6 +97,17 @@ function open(reason) {
       { once: true },
     );
   });
+}
+
+/**
+ * Return the token in a text that was copied with what surrounds it in a header, a command or a file of variables.
+ *
+ * @param {string} text
+ */
+function extractToken(text) {
+  const unquote = (/** @type {string} */ part) => part.trim().replace(/^(["'`])(.*)\1$/, "$2").trim();
+  const value = unquote(unquote(text).replace(/^(authorization\s*:|(export\s+)?KVCORE_TOKEN=)/i, ""));
+  return value.replace(/^bearer\s+/i, "");
 }
 
 /** @param {string} next */

@@ -10,7 +10,7 @@ import { confirmAction } from "./confirm.js";
 import { button, byId, element, setChildren, setEmptyState, setText } from "./elements.js";
 import { formatCount, formatDateTime, formatSentence, relativeTime, renderCode, renderKey } from "./format.js";
 import { openNewToken, startNewToken } from "./newtoken.js";
-import { clearNotices, showError, showResult } from "./notices.js";
+import { clearNotices, showActionError, showError, showResult } from "./notices.js";
 import { formatTraffic } from "./tokentraffic.js";
 
 /**
@@ -218,9 +218,9 @@ async function change(target, options, result) {
     showResult(result);
     if (byId("tokens").tBodies[0].rows.length === 1) filter.value = ""; // nothing would match any more
   } catch (error) {
-    showError("tokens-alert", error);
+    if (error.isUncertain) error.advice = "The change may have been made. The list of tokens shows whether it was.";
+    showActionError("tokens-alert", "Changing the tokens", error);
   }
 
-  byId("tokens-heading").focus({ preventScroll: true }); // the button is about to go
   await load();
 }

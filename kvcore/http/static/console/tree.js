@@ -7,15 +7,15 @@
  * In a flat list and during a search, the root holds keys and no folders.
  */
 
-import { buildKeysUrl, isSameQuery } from "./address.js";
-import { mayWrite, mayWritePrefix } from "./caller.js";
-import { byId, button, element, setEmptyState, setText } from "./elements.js";
+import { buildKeysUrl, isSameQuery, isTextQuery } from "./address.js";
+import { isOutsidePrefixes, mayWrite, mayWritePrefix } from "./caller.js";
+import { byId, button, element, setEmptyState, setText, syncChildren } from "./elements.js";
 import { exportFolder } from "./export.js";
 import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
 import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
-import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
+import { formatBytes, formatCount, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { hideObsoleteErrors, showError } from "./notices.js";
-import { forgetPreviews, renewPreview } from "./previews.js";
+import { describeRow, forgetPreviews, renewPreview } from "./previews.js";
 import { Search } from "./search.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -103,6 +103,8 @@ const tree = byId("tree");
 const rowCache = new WeakMap();
 
 let root = new Folder("");
+/** @type {Query} */
+let query = null;
 /** @type {Search | null} */
 let search = null;
 /** The key that is open. @type {string | null} */
@@ -111,6 +113,10 @@ let selectedKey = null;
 let activeName = "";
 /** The keys and folders to delete. A folder stands for everything in it. @type {WeakSet<Item>} */
 const checked = new WeakSet();
+/** What was checked when the list was reset, until it is listed again. @type {Item[]} */
+let checkedBeforeReset = [];
+/** What `findPartlyChecked` returned then. @type {string | null} */
+let partlyCheckedBeforeReset = null;
 /** Where a range of checked keys begins. @type {Item | null} */
 let anchor = null;
 /** The item of each link that can be checked. @type {WeakMap<Element, Item>} */
@@ -127,7 +133,7 @@ export function startTree(onDelete) {
   tree.addEventListener("keydown", (event) => onCheckKeyDown(event, onDelete) || onKeyDown(event));
   byId("check-all").addEventListener("change", () => checkAll(getChecked().length === 0));
   byId("flat").addEventListener("change", () => void reloadTree());
-  byId("show-values").addEventListener("change", () => void reloadTree()); // rows keep their values for screen readers
+  byId("show-values").addEventListener("change", render);
   byId("delete-checked").addEventListener("click", onDelete);
   byId("count-all").addEventListener("click", () => void toggleCount(root.prefix, byId("count-all")));
   byId("export-all").addEventListener("click", () => void exportFolder(root.prefix));
@@ -144,38 +150,74 @@ export function startTree(onDelete) {
  *
  * @param {string} prefix
  * @param {string | null} key
- * @param {Query} query
+ * @param {Query} nextQuery
  */
-export async function showTree(prefix, key, query) {
+export async function showTree(prefix, key, nextQuery) {
   const previousRow = tree.querySelector("[aria-selected=true]");
   selectedKey = key;
+  if (key !== null && !tree.contains(document.activeElement)) activeName = key;
   render();
-  const isSameList = prefix === root.prefix && isSameQuery(query, search?.query);
-  if (!isSameList || !root.isListed) await reloadTree(prefix, query);
+  const isSameList = prefix === root.prefix && isSameQuery(nextQuery, query);
+  if (!isSameList || !root.isListed) await reloadTree(prefix, nextQuery);
   else if (key !== null) await revealKey(key);
   else previousRow?.scrollIntoView({ block: "nearest" }); // on a phone, the editor hid the tree until now
 }
 
 /**
- * List the open folders again, or start the search again.
+ * List the open folders again, or start the search again. In the same list, what is checked stays checked.
  *
  * @param {string} prefix
- * @param {Query} query
+ * @param {Query} nextQuery
  */
-export async function reloadTree(prefix = root.prefix, query = search?.query ?? null) {
+export async function reloadTree(prefix = root.prefix, nextQuery = query) {
   const open = openPrefixes(root);
+  const isSameList = prefix === root.prefix && isSameQuery(nextQuery, query);
   resetTree(prefix);
-  if (query !== null) {
+  if (!isSameList) checkedBeforeReset = [];
+  query = nextQuery;
+  const list = root;
+  if (isTextQuery(query)) {
     root.isFlat = true;
     root.pages = 1;
     search = new Search(prefix, query, root.items, render);
+    // The matches that are checked stay in the list, so that the user need not wait until they are found again.
+    checkedBeforeReset.forEach((item) => setItem(root, item.key, item));
     void search.run();
-    return;
+  } else {
+    await listMore(root);
+    const parents = new Set(checkedBeforeReset.map((item) => getFolder(item.key ?? item.prefix.slice(0, -1))));
+    for (const folder of new Set([...open, ...parents])) await openFolders(folder);
+    if (selectedKey !== null) await revealKey(selectedKey);
   }
+  if (list === root) checkAgain();
+}
 
-  await listMore(root);
-  for (const folder of open) await openFolders(folder);
-  if (selectedKey !== null) await revealKey(selectedKey);
+/** Check what was checked before a reset, and say if some of it has no row in the new list. */
+function checkAgain() {
+  const [items, partlyChecked] = [checkedBeforeReset.splice(0), partlyCheckedBeforeReset];
+  partlyCheckedBeforeReset = null;
+  if (items.length === 0) return;
+
+  let lost = 0;
+  for (const item of items) {
+    const [name, isFolder] = [getName(item), item instanceof Folder];
+    const parent = getPath(name).findLast((folder) => folder === root || !isFolder || folder.prefix !== name);
+    const belongsInParent = parent.getSubfolder(name) === (isFolder ? name : null);
+    const isBeyondPages = parent.cursor !== null && name > parent.lastName;
+    if (belongsInParent && isBeyondPages) setItem(parent, name, isFolder ? null : item);
+
+    // The keys of such a folder that were never listed cannot be checked again, and a part of it would mislead.
+    const isInPartlyChecked = partlyChecked !== null && name.startsWith(partlyChecked);
+    if (belongsInParent && parent.items.has(name) && !isInPartlyChecked) checked.add(parent.items.get(name));
+    else lost += 1;
+  }
+  render();
+  if (lost > 0) showError("delete-alert", `Your selection has lost ${formatCount(lost, "item")} that this list does not show.`);
+}
+
+/** @param {Item} item */
+function getName(item) {
+  return item instanceof Folder ? item.prefix : item.key;
 }
 
 /**
@@ -184,6 +226,8 @@ export async function reloadTree(prefix = root.prefix, query = search?.query ?? 
  * @param {string} prefix
  */
 export function resetTree(prefix = root.prefix) {
+  checkedBeforeReset.push(...getCheckedItems(root));
+  partlyCheckedBeforeReset ??= findPartlyChecked();
   stopSearch();
   forgetPreviews();
   search = null;
@@ -194,11 +238,6 @@ export function resetTree(prefix = root.prefix) {
 /** Stop a search that is running. Its matches stay. */
 export function stopSearch() {
   search?.stop();
-}
-
-/** Put the focus into the tree, or into the search if the tree is empty. */
-export function focusTree() {
-  (rows().find((row) => row.tabIndex === 0) ?? byId("search-text")).focus({ preventScroll: true });
 }
 
 /**
@@ -475,10 +514,18 @@ async function reloadFolder(folder) {
  *
  * @returns {Checked[]}
  */
-export function getChecked(folder = root) {
-  return sortItems(folder).flatMap(([name, item]) => {
-    if (checked.has(item)) return [{ name, version: item instanceof Folder ? null : item.version }];
-    return item instanceof Folder ? getChecked(item) : [];
+export function getChecked() {
+  return getCheckedItems(root).map((item) => ({ name: getName(item), version: item instanceof Folder ? null : item.version }));
+}
+
+/**
+ * @param {Folder} folder
+ * @returns {Item[]}
+ */
+function getCheckedItems(folder) {
+  return sortItems(folder).flatMap(([, item]) => {
+    if (checked.has(item)) return [item];
+    return item instanceof Folder ? getCheckedItems(item) : [];
   });
 }
 
@@ -532,7 +579,7 @@ function toggleChecked(link, isRange) {
 /** @param {Item} item */
 function uncheck(item) {
   // If a folder that contains the item is checked, check the folder's items instead, so that this item can be left out.
-  for (const folder of getPath(item instanceof Folder ? item.prefix : item.key)) {
+  for (const folder of getPath(getName(item))) {
     if (folder === item || !checked.delete(folder)) continue;
     folder.items.forEach((child) => checked.add(child));
     folder.isRestChecked = folder.cursor !== null;
@@ -613,12 +660,13 @@ function rows() {
 function render() {
   const hadFocus = tree.contains(document.activeElement);
   const activeIndex = rows().findIndex((row) => row.dataset.name === activeName);
-  syncRows(folderRows(root, 1));
+  syncChildren(tree, folderRows(root, 1));
   markChecked(root, false);
   renderHead();
   const allRows = rows();
-  const neighbour = hadFocus ? allRows[Math.min(activeIndex, allRows.length - 1)] : undefined;
+  const neighbour = hadFocus || activeName === selectedKey ? allRows[Math.min(activeIndex, allRows.length - 1)] : undefined;
   const current = allRows.find((row) => row.dataset.name === activeName) ?? neighbour ?? allRows[0];
+  if (current !== undefined && current === neighbour) activeName = current.dataset.name;
   allRows.forEach((row) => (row.tabIndex = row === current ? 0 : -1));
   // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
   if (hadFocus) (root.isEmpty ? byId("search-text") : current)?.focus({ preventScroll: true });
@@ -630,7 +678,7 @@ function render() {
 
 function renderNote() {
   const note = byId("list-note");
-  const isLoading = !root.isListed && byId("list-alert").hidden;
+  const isLoading = !root.isListed && byId("list-alert").hidden && !isOutsidePrefixes(root.prefix);
   setText(note, isLoading ? "Loading…" : "");
   if (!root.isEmpty || (search !== null && !search.isComplete)) return;
 
@@ -644,21 +692,6 @@ function renderNote() {
   } else {
     const title = root.prefix === "" ? "There are no keys yet." : `No key starts with ${prefix}.`;
     setEmptyState(note, title, "New keys appear here as they are written.");
-  }
-}
-
-/**
- * Add and remove rows without moving the other rows, so that the browser keeps the scroll position.
- *
- * @param {Element[]} newRows
- */
-function syncRows(newRows) {
-  const rowsToKeep = new Set(newRows);
-  for (const listItem of [...tree.children]) if (!rowsToKeep.has(listItem)) listItem.remove();
-  let next = tree.firstElementChild;
-  for (const listItem of newRows) {
-    if (listItem === next) next = listItem.nextElementSibling;
-    else tree.insertBefore(listItem, next);
   }
 }
 
@@ -771,11 +804,12 @@ function renderFolderActions(prefix) {
  */
 function keyRow(metadata, parent, level) {
   const { key, version, size, media_type: mediaType, expires_at: expiresAt } = metadata;
-  const create = () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.query) });
+  const create = () => element("a", { href: buildKeysUrl(root.prefix, { key }, query) });
   const rowElement = itemRow(metadata, create, key, level);
   const [link, oldDetails] = [rowElement.children[0], rowElement.querySelector(".details")];
   showLabel(link, key, parent);
   link.ariaSelected = String(key === selectedKey);
+  describeRow(rowElement);
   if (oldDetails?.getAttribute("data-version") === version) return rowElement;
   const expiry = expiresAt === null ? "" : `, expires ${formatDateTime(new Date(expiresAt))}`;
   link.setAttribute("title", `${formatKey(key)}\n${formatBytes(size)}, ${mediaType}${expiry}`);

@@ -2,21 +2,28 @@
  * Undoing a deletion, from the bar at the bottom of the page or from the Deletions view.
  *
  * The node keeps the keys of a deleted folder. It does not keep a key that was deleted alone, so the page remembers
- * the entry of such a key and writes it again.
+ * the entry of such a key and writes it again. The same goes for an entry that a rename, a copy or "Save anyway" has replaced.
  */
 
 import { Problem } from "./api.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction } from "./confirm.js";
 import { button, byId, element } from "./elements.js";
-import { undoDeletion, writeEntry } from "./entries.js";
+import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry, undoDeletion, undoRename, writeEntry } from "./entries.js";
 import { formatCount, formatKey, formatSentence } from "./format.js";
 import { clearNotices, showError, showResult } from "./notices.js";
-import { focusTree, reloadTree, resetTree } from "./tree.js";
+import { hasContent } from "./ownchanges.js";
+import { reloadTree, resetTree } from "./tree.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
 /** @typedef {import("./entries.js").UndoPage} UndoPage */
-/** @typedef {string | Entry} Deleted the id of a deletion by prefix, or the entry of a single key */
+/**
+ * @typedef {object} Removal what the user has done to a single key
+ * @property {Entry} entry what the key had before
+ * @property {import("./ownchanges.js").Content} [replacement] what the key has got instead; missing for a deletion
+ * @property {string} [movedFrom] the key that a rename has taken the replacement from
+ */
+/** @typedef {string | Removal} Deleted a string is the id of a deletion by prefix */
 
 const MAX_LISTED_KEYS = 10;
 /** @type {Record<string, string>} */
@@ -29,7 +36,9 @@ const REASONS = { changed: "It was written after the deletion.", expired: "It ha
  * @param {Deleted[]} deleted
  */
 export function offerUndo(text, deleted) {
-  showResult(text, deleted.length > 0 ? () => void undo(deleted) : null);
+  // After a lost response, the user may delete the same versions again. One "Undo" is enough for both attempts.
+  const subject = deleted.map((each) => (typeof each === "string" ? each : each.entry.version + each.entry.key)).join("\n");
+  showResult(text, deleted.length > 0 ? () => void undo(deleted) : null, subject);
 }
 
 /**
@@ -82,8 +91,6 @@ export async function undo(deleted) {
   if (byId("view-keys").hidden) resetTree();
   else await reloadTree();
   if (rest.length > 0) byId("undo").focus();
-  else if (isInList) byId("reload-deletions").focus();
-  else if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
 }
 
 /** @param {string[]} ids of deletions by prefix, which sort by time */
@@ -101,24 +108,34 @@ function showTreeView() {
 }
 
 /**
- * Write an entry, unless it has expired or its key exists again.
+ * Write an entry again, unless it has expired or its key has changed since.
  *
- * @param {Entry} entry
+ * @param {Removal} removal
  * @returns {Promise<UndoPage>}
  */
-async function writeBack(entry) {
-  const skip = (/** @type {string} */ reason, detail = "") => ({
-    restored: 0,
-    already_restored: 0,
-    skipped: 1,
-    skipped_keys: [{ key: entry.key, reason, detail }],
-  });
+async function writeBack({ entry, replacement, movedFrom }) {
+  const nothing = { restored: 0, already_restored: 0, skipped: 0, skipped_keys: [] };
+  const skip = (/** @type {string} */ reason, detail = "") => ({ ...nothing, skipped: 1, skipped_keys: [{ key: entry.key, reason, detail }] });
   if (hasPassed(entry.expires_at)) return skip("expired");
+
+  const readPresent = () => readEntry(entry.key, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS });
+  const leave = (/** @type {Entry | null} */ present, detail = "") => {
+    if (present?.version === entry.version) return skip("kept", "it still has its value");
+    return hasContent(present, entry) ? { ...nothing, already_restored: 1 } : skip("changed", detail);
+  };
+  const present = replacement ? await readPresent() : null;
+  if (present !== null && (present.version === entry.version || !hasContent(present, replacement)))
+    return leave(present, "it has changed again");
+
+  const movesBack = present !== null && movedFrom !== undefined;
   try {
-    await writeEntry(entry, { isNew: true });
+    if (movesBack) await undoRename(entry, present, movedFrom);
+    else await writeEntry(entry, present === null ? { isNew: true } : { version: present.version });
   } catch (error) {
     if (!(error instanceof Problem) || ![400, 412, 413, 422].includes(error.status)) throw error;
-    return error.status === 412 ? skip("changed") : skip("refused", error.message);
+    if (error.status !== 412) return skip("refused", error.message);
+    if (movesBack) throw new Problem({ title: "Cannot undo the rename", detail: `Rename or delete the new key ${formatKey(movedFrom)} first.` });
+    return leave(await readPresent());
   }
-  return { restored: 1, already_restored: 0, skipped: 0, skipped_keys: [] };
+  return { ...nothing, restored: movesBack ? 2 : 1 };
 }
