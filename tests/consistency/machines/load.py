@@ -15,6 +15,7 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
+from kvcore.backends.operations import Write
 from kvcore.node.transactions.operations import TransactionOperation
 from kvcore.testing.waiting import eventually
 from tests.consistency.checker import Operation, Read, check
@@ -125,7 +126,10 @@ class Load:
     async def _send_transaction(self, operations: Sequence[TransactionOperation], idempotency_key: bytes) -> Outcome:
         url = _NODE_URL.get(self._urls[0])
         outcome = await send_transaction([url], self._random, operations, idempotency_key)
-        self._note("transaction", url, is_served=outcome.result in ("ok", "condition-failed"))
+
+        # A transaction that only overwrites keys never waits for the workers, so it would hide an outage.
+        is_blind = all(isinstance(operation, Write) and operation.condition is None for operation in operations)
+        self._note("transaction", url, is_served=outcome.result in ("ok", "condition-failed") and not is_blind)
         return outcome
 
     def _note(self, kind: str, url: str, *, is_served: bool) -> None:
