@@ -226,6 +226,34 @@ def test_a_waiting_list_is_served_in_order(embedded: NodeProcess) -> None:
         assert list(client.keys("events/3/waiting/")) == []
 
 
+def test_an_order_that_leaves_and_joins_again_is_not_overtaken(embedded: NodeProcess) -> None:
+    """The version of a key that was just deleted can be ahead of the versions of later keys."""
+    recipe = load_recipe("Keep a waiting list")
+    with Client(embedded.url) as client:
+        recipe["join"](client, "events/4", "z", 1)
+        client.delete("events/4/waiting/z")
+        for order_id in "zyx":
+            recipe["join"](client, "events/4", order_id, 1)
+        client.put("events/4/free", 3)
+        assert recipe["serve"](client, "events/4") == ["z", "y", "x"]
+
+
+def test_a_waiting_order_that_has_got_its_stock_is_not_served(embedded: NodeProcess) -> None:
+    """It leaves the list, and no stock is lost."""
+    recipe = load_recipe("Keep a waiting list") | load_recipe("Hold stock for ten minutes")
+    with Client(embedded.url) as client:
+        client.put("events/5/free", 10)
+        for order_id in "xy":
+            recipe["join"](client, "events/5", order_id, 2)
+            assert recipe["hold"](client, "events/5", order_id, 2)
+        assert recipe["buy"](client, "events/5", "x")
+
+        assert recipe["serve"](client, "events/5") == []
+        assert list(client.keys("events/5/waiting/")) == []
+        report = load_recipe("Make a report that adds up")["report"]
+        assert report(client, "events/5") == {"free": 6, "held": 2, "sold": 2}
+
+
 def test_an_email_has_one_user(embedded: NodeProcess) -> None:
     """Concurrent changes leave no old address in the index."""
     set_email = load_recipe("Keep a unique index")["set_email"]
