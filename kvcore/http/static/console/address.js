@@ -1,7 +1,7 @@
 /**
  * Addresses of the Keys view: `#keys?prefix=…&key=…` shows a key, and `#keys?prefix=…&new=…` creates one. With
  * `search=…`, the keys whose names contain that text replace the tree, and with `match=…`, the keys that match
- * that pattern. With `within=…`, the prefix comes from "Starts with", and the next search covers that folder instead.
+ * that pattern. With `within=…`, the user has typed the prefix as a search, and the next search covers that folder.
  */
 
 /** @typedef {{search: string} | {match: string} | {within: string} | null} Query what to search for; null is for nothing */
