@@ -26,10 +26,10 @@ def delete(database: Database, *names: bytes) -> KeyOperation:
 
 def _delete_all(keys: Sequence[str]) -> KeyOperation:
     def apply(draft: Draft) -> Reply:
-        # A missing key gets no tombstone, because `WATCH` would take that for a change.
-        existing = list(filter(draft.exists, keys))
-        draft.write(*map(Write, existing))
-        return len(existing)
+        # Even a missing key gets a tombstone, which stops an older write that is still on its way to the store.
+        count = sum(map(draft.exists, keys))
+        draft.write(*map(Write, keys))
+        return count
 
     return KeyOperation(keys, apply, is_blind=True, for_part=_delete_all)
 

@@ -243,7 +243,7 @@ def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) 
         redis.pipeline(("EXPIRE", "a", 99), words, ("GET", "a"))
         version = store.entries["redis/0/a"].version
         assert (version == version_stamp(version)) == is_blind
-    assert "redis/0/b" not in store.entries  # `WATCH` would take a tombstone for a change
+    assert store.entries["redis/0/b"].value is None
 
 
 @on_fake_store

@@ -360,7 +360,9 @@ def test_watch_notices_the_same_changes_as_redis(kvcore_config: dict[str, Any], 
                 results[before, after] = commits(watcher)
         return results
 
-    assert run_all(kvcore_config["plugins"]["resp"]["port"]) == run_all(redis_port)
+    # Unlike Redis, kvcore writes a tombstone for a missing key, so that no late write can bring the key back.
+    expected = run_all(redis_port) | {(before, "DEL w"): False for before in BEFORE_WATCH}
+    assert run_all(kvcore_config["plugins"]["resp"]["port"]) == expected
 
 
 @pytest.mark.parametrize("store", ["queued"])
