@@ -198,10 +198,12 @@ def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
     is_waiting = health.is_waiting_for_workers or (has_queue and "cache" in down and needs_worker)
     if is_waiting and "store" not in down:
         first = "the queue is back and " if "queue" in down else "a worker runs and " if needs_worker else ""
+        plain = f"Plain {'reads' if is_full else 'reads and writes'} still work."
+        if not has_queue and "queue" not in down:  # see `Backlog.holds_up_plain_reads`
+            plain = "Plain reads can fail." if is_full else "Plain writes still work, but plain reads can fail."
         return (
-            f"Plain {'reads' if is_full else 'reads and writes'} still work. Listings, watches, transactions,"
-            " increments, locks, conditional writes, deletions by prefix and reads with no-cache fail until"
-            f" {first}the workers have stored all earlier writes."
+            f"{plain} Listings, watches, transactions, increments, locks, conditional writes, deletions by prefix and"
+            f" reads with no-cache fail until {first}the workers have stored all earlier writes."
         )
 
     can_queue = has_queue and down.isdisjoint({"queue", "cache"})  # only the cache could show a queued write

@@ -9,7 +9,8 @@ first. Every request that reads the store first lets `Backlog` bring the store u
   (`drain`), and fails if they take too long. That the invalidator does not trust the cache is no such reason, because
   clearing the cache keeps the pins.
 * If there is no cache, or it cannot pin, nodes queue no writes. But earlier processes may have done so, and therefore
-  requests wait for the workers until this process has seen the queue drained once.
+  requests wait for the workers until this process has seen the queue drained once. Plain reads wait too, but only
+  while the queue shows writes, so that they go on if the queue is down.
 
 The cache must be asked before the store is read. Otherwise a worker could store and unpin a write between the two.
 """
@@ -84,6 +85,12 @@ class Backlog:
         """Stop waiting for the workers."""
         if self._drain is not None:
             await self._drain.aclose()
+
+    @property
+    def holds_up_plain_reads(self) -> bool:
+        """Whether the queue has writes from before the start of this process, which no cache can show."""
+        drain = self._drain
+        return self._pins is None and drain is not None and drain.sees_writes and not drain.has_drained
 
     async def store_keys(self, keys: Iterable[str], *, inline: bool = False, pinned_only: bool = False) -> None:
         """Store the accepted writes of these keys. See `store_ranges`."""

@@ -420,3 +420,23 @@ class TestWithoutACache:
             await increment(service)
         async with cluster.run_worker():
             assert await increment(service) == b"111"
+
+    async def test_a_plain_read_sees_the_writes_of_an_earlier_process(self, cluster):
+        """No cache shows them, so it waits for the workers too."""
+        await cluster.queue.publish("writes", [Mutation("a/1", Entry(version(1), b"111"))])
+        service = cluster.node(cache=NoCache())
+        async with running_backlog(service):
+            await asyncio.sleep(1)
+            with pytest.raises(UnavailableError, match="the workers have not stored"):
+                await service.get("a/1")
+            async with cluster.run_worker():
+                assert (await service.get("a/1")).entry.value == b"111"
+
+    async def test_a_plain_read_needs_no_queue(self, cluster):
+        """The node starts while the queue is down."""
+        cluster.fail(queue="before")
+        service = cluster.node(cache=NoCache())
+        async with running_backlog(service):
+            await service.put("a/1", b"1")
+            await asyncio.sleep(1)
+            assert (await service.get("a/1")).entry.value == b"1"

@@ -117,6 +117,7 @@ def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str)
         ([CACHE, QUEUE], WAITING, "Plain reads and writes still work. Listings, watches, transactions,"),
         ([QUEUE], WAITING, "fail until the queue is back and the workers have stored all earlier writes."),
         ([], WAITING, "fail until the workers have stored all earlier writes."),
+        ([NO_WORKER], WAITING | {"can_queue_writes": False}, "Plain writes still work, but plain reads can fail."),
         ([NO_WORKER], {}, "wait in the queue until a worker runs."),
         ([STORE], {"components": {"store": DOWN}}, "Reads fail. Writes fail."),
     ],
