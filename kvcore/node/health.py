@@ -30,7 +30,7 @@ from kvcore.wire.health import QUEUE_NEEDS_PINS, ComponentHealth, Health
 logger = logging.getLogger(__name__)
 
 _BACKLOG_TIMEOUT_S: Final = 2.0
-"""With a long `limits.write_deadline_s`, requests wait longer. But the console gives a health check only 3 s."""
+"""How long a health check waits for the workers. Requests may wait longer, but the console gives a check only 3 s."""
 _BROKEN_FILE: Final = "a changed file cannot be used, so its old tokens, keys or secrets stay valid: see the log"
 
 
@@ -175,7 +175,7 @@ class HealthCheck:
                     await backlog.store_keys([PROBE.key])
                     return ""
 
-                # A request's call could open the circuit breaker of the cache, and so make plain reads pass it by.
+                # Unlike `store_keys`, this cannot open the cache's circuit breaker, which would divert plain reads.
                 with suppress(UnavailableError):
                     if not (await self._pins.read_page()).gap:
                         return ""

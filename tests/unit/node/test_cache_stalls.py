@@ -157,7 +157,7 @@ async def test_a_write_that_meets_a_stall_is_seen_by_other_nodes(name: str, oper
 @pytest.mark.parametrize("has_queue", [True, False])
 @pytest.mark.parametrize("kind", ["condition", "patch", "get"])
 async def test_transactions_that_meet_a_stall_see_accepted_writes(kind: str, has_queue: bool) -> None:
-    """They reserve the keys that they write, and peek at the keys that they only read."""
+    """They ask the cache for the pinned writes of the keys that they read."""
     cluster, node = await make_cluster(reader_has_queue=has_queue)
     cluster.cache.faults = Stall(0.3)
     if kind == "condition":
