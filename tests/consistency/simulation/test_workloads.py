@@ -128,7 +128,6 @@ def test_without_successor_versions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_without_storing_accepted_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction misses an accepted write if it looks only at the store."""
-    monkeypatch.setattr(Evaluation, "_find_deferral", lambda self, pending: None)
     monkeypatch.setattr("kvcore.node.writes.backlog.Backlog.store_keys", lambda *_, **__: asyncio.sleep(0))
     assert_noticed(monkeypatch, "no order", faults=["backlog"], operations=["accepted", "transaction"])
 
