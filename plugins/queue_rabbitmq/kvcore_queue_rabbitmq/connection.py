@@ -153,6 +153,26 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         declaration = declared_queue.declaration_result
         return QueueCounts(declaration.message_count or 0, declaration.consumer_count or 0)
 
+    async def peek(self, queue: str, *, remove: bytes | None = None) -> bytes | None:
+        """Return the body of the first waiting message, or None. Put the message back, unless its body is `remove`.
+
+        Each call opens a channel, because a channel sends `basic.get` to the leader that it has last used. If that
+        broker has stopped since, RabbitMQ closes the whole connection. The call must not be cancelled.
+        """
+        with translate_errors("not-applied"):
+            # This uses aiormq directly, because aio-pika leaks 4 KB for every closed channel.
+            channel = await self.driver.channel(publisher_confirms=False)
+            try:
+                message = await channel.basic_get(queue)
+                if message.delivery_tag is None:
+                    return None
+
+                settle = channel.basic_ack if message.body == remove else channel.basic_nack
+                await settle(message.delivery_tag)
+                return message.body
+            finally:
+                in_background(channel.close())
+
 
 @asynccontextmanager
 async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> AsyncIterator[RabbitConnection]:

@@ -21,11 +21,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from aio_pika.abc import AbstractIncomingMessage, AbstractQueue
-
 from kvcore.plugin import Channel, QueueStats, UnavailableError
 from kvcore_queue_rabbitmq.connection import QueueCounts, RabbitConnection, in_background
-from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import PING, Publisher
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 from kvcore_queue_rabbitmq.silence import SilentConsumers, read_requeue_timeout_s
@@ -71,8 +68,7 @@ class QueueCounter:
         self._silent = silent
         self._requeue_timeout_s = read_requeue_timeout_s(connection.driver.server_properties)
 
-        self._queues: dict[str, AbstractQueue] = {}
-        self._empty_checks: dict[str, asyncio.Task[bool]] = {}
+        self._peeks: dict[str, asyncio.Task[bytes | None]] = {}
         self._empty_at: dict[str, float] = {}
         self._ping_lock = asyncio.Lock()
         self._last_roll: object = None  # who was counted and who replied, when the silent consumers were last given up
@@ -116,23 +112,16 @@ class QueueCounter:
             return counts
 
         # A `basic.get` waits for a leader, so callers share one.
-        check = self._empty_checks.get(name)
-        if check is None or check.done():
-            check = self._empty_checks[name] = in_background(self._is_empty(name))
-        if not await self._connection.wait_for_reply(check, _GET_TIMEOUT_S):
+        peek = self._peeks.get(name)
+        if peek is None or peek.done():
+            peek = self._peeks[name] = in_background(self._connection.peek(name))
+        if not await self._connection.wait_for_reply(peek, _GET_TIMEOUT_S):
             return None
-        if not check.result():
+        if peek.result() is not None:
             raise _CountsChangedError
 
         self._empty_at[name] = time.monotonic()
         return counts
-
-    async def _is_empty(self, name: str) -> bool:
-        with translate_errors("not-applied"):
-            message = await self._get(name)
-            if message is not None:
-                await message.nack()
-        return message is None
 
     async def _prove_no_writes(self) -> None:
         """Return if "writes" really has neither messages nor consumers.
@@ -148,27 +137,9 @@ class QueueCounter:
                 raise _no_leader_error(name, f": {error}") from error
 
             counts = await self._connection.inspect(name)
-            has_removed_ping = await self._remove_ping(name)
-        if counts != QueueCounts(waiting=1, consumers=0) or not has_removed_ping:
+            first = await self._connection.peek(name, remove=PING)  # a ping behind a write is left to the workers
+        if counts != QueueCounts(waiting=1, consumers=0) or first != PING:
             raise _CountsChangedError
-
-    async def _remove_ping(self, name: str) -> bool:
-        """Remove the first message and return True, if it is a ping. A ping behind a write is left to the workers."""
-        with translate_errors("not-applied"):
-            message = await self._get(name)
-            if message is None:
-                return False
-
-            is_ping = message.body == PING
-            await (message.ack() if is_ping else message.nack())
-            return is_ping
-
-    async def _get(self, name: str) -> AbstractIncomingMessage | None:
-        """Take a message. Each queue has its own channel for that, because a queue without a leader blocks it."""
-        if name not in self._queues:
-            channel = await self._connection.open_channel(publisher_confirms=False)
-            self._queues[name] = await channel.get_queue(name, ensure=False)
-        return await self._queues[name].get(fail=False, timeout=None)
 
     # --- consumers ----------------------------------------------------------------------------------------------------
 

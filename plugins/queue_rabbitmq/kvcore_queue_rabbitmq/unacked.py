@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _REPLY_TIMEOUT_S: Final = 1.0
 """How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
 _SILENCE_S: Final = 15.0
-"""Longer than the 10 s after which each node asks again what the workers hold."""
+"""Longer than the 10 s after which each node asks again, and shorter than the 20 s after which it gives a worker up."""
 _WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
@@ -36,7 +36,7 @@ class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         channel: What it consumes.
         count: How many messages it holds.
-        oldest_ms: The time of the oldest write in them.
+        oldest_ms: The time of the oldest write in them, or 0 if more may be on their way.
         name: Identifies its process, which has one consumer for each channel.
         subscribed_s: For how long RabbitMQ has counted the consumer without a break.
     """
@@ -76,7 +76,7 @@ class UnackedCounter:
         self._channel: AbstractChannel
         self._exchange: AbstractExchange | None = None
         self.subscribed = asyncio.Event()  # set after the first subscription
-        self._has_request = False
+        self._bound_at = -math.inf  # when the binding was last known to work
         self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
     async def run(self) -> None:
@@ -107,17 +107,18 @@ class UnackedCounter:
 
         RabbitMQ can delete an exclusive queue without telling its consumer. Version 4.2.5 does so while a whole cluster
         restarts; see also https://github.com/rabbitmq/rabbitmq-server/issues/12949. This process would then never reply
-        again, so all nodes would stop purging. Nodes send requests regularly, so only a silence needs a check.
+        again, and count as lost while it holds writes. Nodes send requests regularly, so only a silence needs a check.
         """
+        self._bound_at = time.monotonic()
         while True:
-            self._has_request = False
-            done, _ = await asyncio.wait({closed}, timeout=_SILENCE_S)
+            done, _ = await asyncio.wait({closed}, timeout=self._bound_at + _SILENCE_S - time.monotonic())
             if done:
                 return
 
-            if not self._has_request:
+            if time.monotonic() - self._bound_at >= _SILENCE_S:
                 with translate_errors("not-applied"):
                     await requests.bind(self._exchange_name)
+                self._bound_at = time.monotonic()
 
     async def _subscribe(self) -> AbstractQueue:
         """Subscribe to requests and replies. This is slow if any broker hangs, because a new binding waits for all."""
@@ -177,19 +178,16 @@ class UnackedCounter:
 
     async def _on_request(self, request: AbstractIncomingMessage) -> None:
         """Reply with this process's warnings, or with the number of messages that each of its consumers holds."""
-        self._has_request = True
+        self._bound_at = time.monotonic()
 
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
         else:
-            # Requests come on another connection, and can overtake a message that is on its way to a worker.
             try:
-                for consumer in [consumer for consumer in self._consumers if consumer.channel == "writes"]:
-                    await consumer.receive_sent()
+                unacked = [await _count_unacked(consumer) for consumer in list(self._consumers)]
             except UnavailableError:
                 return  # without a reply, the count is unknown
 
-            unacked = list(map(_count_unacked, self._consumers))
             if not unacked:
                 return
             reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
@@ -212,7 +210,18 @@ class UnackedCounter:
                 self._on_late_reply(count.name)
 
 
-def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:
-    oldest_ms = min(consumer.unacked.values(), default=None)
+async def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:
+    """Return a consumer's reply. Raises `UnavailableError` if the consumer has failed."""
+    has_all = True
+    if consumer.channel == "writes":
+        # Requests come on another connection, and can overtake a message that is on its way to a worker. On a slow
+        # link, those messages can take minutes. The worker must reply meanwhile, or it would count as lost.
+        received = in_background(consumer.receive_sent())
+        await asyncio.wait({received}, timeout=_REPLY_TIMEOUT_S)
+        has_all = received.done()
+        if has_all:
+            received.result()
+
+    oldest_ms = min(consumer.unacked.values(), default=None) if has_all else 0
     subscribed_s = time.monotonic() - consumer.subscribed_at
     return UnackedCount(consumer.channel, len(consumer.unacked), oldest_ms, consumer.name, subscribed_s)

@@ -133,29 +133,6 @@ class _Subscription:
         return UnackedCount(self.channel, len(held), oldest_write_ms(held), self.link.process_id, subscribed_s)
 
 
-@dataclass
-class _FetchedMessage:
-    link: BrokerLink
-    tag: int
-    body: bytes
-
-    async def ack(self) -> None:
-        await self.link.call(self.link.broker.settle, self.tag, requeue=False)
-
-    async def nack(self) -> None:
-        await self.link.call(self.link.broker.settle, self.tag, requeue=True)
-
-
-@dataclass
-class _AmqpQueue:
-    link: BrokerLink
-    name: str
-
-    async def get(self, **options: object) -> _FetchedMessage | None:
-        fetched = await self.link.call(self.link.broker.fetch, self.name)
-        return None if fetched is None else _FetchedMessage(self.link, *fetched)
-
-
 class _Session:
     """The parts of the plugin that `QueueCounter` calls."""
 
@@ -171,11 +148,14 @@ class _Session:
     async def ping(self, name: str) -> None:
         await self._link.call(self._broker.add_ping, name)
 
-    async def open_channel(self, **options: object) -> _Session:
-        return self
+    async def peek(self, name: str, *, remove: bytes | None = None) -> bytes | None:
+        fetched = await self._link.call(self._broker.fetch, name)
+        if fetched is None:
+            return None
 
-    async def get_queue(self, name: str, **options: object) -> _AmqpQueue:
-        return _AmqpQueue(self._link, name)
+        tag, body = fetched
+        await self._link.call(self._broker.settle, tag, requeue=body != remove)
+        return body
 
     async def wait_for_reply(self, call: asyncio.Task[Any], timeout_s: float) -> bool:
         await asyncio.wait({call}, timeout=timeout_s)

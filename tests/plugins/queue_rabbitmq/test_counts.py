@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec.structs import replace
 
+from deploy.servers import ServerError
 from kvcore.errors import UnavailableError
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq.connection import QueueCounts
@@ -34,6 +35,13 @@ async def read_known_stats(queue):
         return stats if stats.unacked is not None else None
 
     return await eventually(read, what="the counts")
+
+
+def has_other_leader(cluster, name, former):
+    try:
+        return cluster.queue_leader(name) is not former
+    except ServerError:
+        return False
 
 
 async def test_the_test_cluster_announces_its_timeouts(queue):
@@ -136,4 +144,35 @@ async def test_a_worker_on_a_dead_broker_is_given_up_after_its_write_has_returne
         stats = await read_known_stats(on_survivor)
         assert (stats.waiting["writes"], stats.consumers["writes"]) == (1, 0)
         assert (await on_survivor.session.consumer_connection.inspect(settings.queue("writes"))).consumers == 1
+    await asyncio.to_thread(cluster.restore)
+
+
+@pytest.mark.slow
+async def test_a_worker_on_a_slow_link_is_not_given_up(queue, settings, monkeypatch):
+    """The messages that RabbitMQ has sent to it take longer than the time after which a silent worker is lost."""
+    have_arrived = asyncio.Event()
+    async with connected_queue(settings) as worker, worker.consume("writes", 1) as consumer:
+        await read_known_stats(queue)
+        monkeypatch.setattr(consumer, "receive_sent", have_arrived.wait)
+        monkeypatch.setattr(queue.session.counter, "_requeue_timeout_s", 4)
+
+        assert [(await queue.stats()).oldest_unacked_ms for _ in range(6)] == [0] * 6  # each waits a second
+        have_arrived.set()
+        assert (await read_known_stats(queue)).consumers["writes"] == 1
+
+
+@pytest.mark.slow
+async def test_the_loss_of_a_leader_ends_no_connection_to_another_broker(queue, settings, cluster):
+    """The statistics look into the empty queue of dead letters every few seconds."""
+    name = settings.dead_letter_queue
+    leader = await asyncio.to_thread(cluster.queue_leader, name)
+    survivor = next(node for node in cluster.nodes if node is not leader)
+
+    async with connected_queue(replace(settings, hosts=(survivor.address,))) as on_survivor:
+        connection = on_survivor.session.consumer_connection
+        assert await connection.peek(name) is None
+        leader.kill()
+        await eventually(lambda: asyncio.to_thread(has_other_leader, cluster, name, leader), what="a new leader")
+
+        assert await connection.peek(name) is None
     await asyncio.to_thread(cluster.restore)
