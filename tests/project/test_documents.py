@@ -346,7 +346,7 @@ def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
         ("docs/use/changes.md", "HTTP/2"),
         ("docs/use/transactions.md", "Locks are not fair"),
         ("plugins/auth_jwt/README.md", "`sub`"),
-        ("docs/operate/operations.md", "add `--ttl` with the remaining time"),
+        ("CHANGELOG.md", "add `--ttl` with the remaining time"),
         ("docs/deploy/capacity.md", "leave room on the disk for the write-ahead log"),
         ("docs/deploy/capacity.md", "1 KB of memory for each folder"),
         ("docs/deploy/nginx.md", "resolves that name only at its start and at a reload"),
