@@ -139,6 +139,7 @@ async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: py
         for call in calls(store):
             await call()
         await store.transact(locking("key"), lambda _: Commit([put("key", 2)], to_save({bytes(16): b"result"})))
+        assert await store.edit_results(b"", lambda _digest, _data: b"edited") == bytes(16)
         await store.apply([put("key")])  # superseded
         assert await store.versions(["key", "locked", "missing"]) == [version(2), version(1), ZERO]
         assert sum((await store.log_watermarks()).numbers) == 3
