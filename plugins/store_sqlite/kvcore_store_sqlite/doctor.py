@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import ClassVar
 
@@ -24,21 +24,41 @@ from kvcore.plugin import (
     Snapshot,
     Store,
     Transaction,
+    UnsupportedError,
     Version,
 )
 from kvcore_store_sqlite import listing, rows
 from kvcore_store_sqlite.copies import read_database
 from kvcore_store_sqlite.damage import KnownDamage
+from kvcore_store_sqlite.layout import Layout
 from kvcore_store_sqlite.locking import InUseError, check_access, path_error
 from kvcore_store_sqlite.migrate import pending_migrations
 from kvcore_store_sqlite.schema import read_identity
+from kvcore_store_sqlite.scrub import check_layout, read_layout
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 
 
 async def diagnose(settings: SqliteSettings) -> Diagnosis:
     """Open the database as a node does, without creating or upgrading it."""
-    return Diagnosis(findings=[await _check_database(settings)])
+    return Diagnosis(findings=[await _check_database(settings), *_check_layout(settings.path)])
+
+
+def _check_layout(path: str) -> list[Finding]:
+    """Warn of a file that an erasure would refuse."""
+    if not _has_content(path):
+        return []
+
+    layout = Layout()
+    # `_check_database` reports a file that cannot be read.
+    with suppress(KvcoreError), read_database(Path(os.path.realpath(path))) as connection:
+        layout = read_layout(connection)
+
+    try:
+        check_layout(layout)
+    except UnsupportedError as error:
+        return [Finding(level="warning", subject="layout", summary="`kvctl erase-history` fails", evidence=str(error))]
+    return []
 
 
 async def _check_database(settings: SqliteSettings) -> Finding:

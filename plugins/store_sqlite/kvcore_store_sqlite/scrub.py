@@ -43,9 +43,19 @@ _Range = tuple[int, int, int]
 """The number of a page, and the offsets in it at which unused bytes start and end."""
 
 
-def check_layout(file: int) -> None:
-    """Raise `UnsupportedError` unless a database file, given its descriptor, has the layout that kvcore creates."""
-    changes = Layout.parse(_read(file, 1)).describe_changes()
+def read_layout(connection: apsw.Connection) -> Layout:
+    """Return the layout as SQLite sees it. After a `VACUUM`, only the write-ahead log may have the new header."""
+    with connection:
+        connection.execute("SELECT count(*) FROM sqlite_schema").fetchall()  # only a read makes SQLite load the header
+        layout = Layout(
+            connection.pragma("page_size"), connection.reserve_bytes("main"), connection.pragma("auto_vacuum") != 0
+        )
+    return layout  # noqa: RET504 - mypy assumes that the connection may swallow an error
+
+
+def check_layout(layout: Layout) -> None:
+    """Raise `UnsupportedError` unless a database has the layout that kvcore creates."""
+    changes = layout.describe_changes()
     if changes:
         raise UnsupportedError(
             f"an erasure cannot clear the database file, because another program has given it {changes}. {_REWRITE}."
@@ -73,7 +83,7 @@ def scrub_pages(file: int, first: int, written: Set[int]) -> int | None:
         OSError: the disk has failed.
         UnsupportedError: the file has another layout, or is too large.
     """
-    check_layout(file)
+    check_layout(Layout.parse(_read(file, 1)))
     page_count = os.fstat(file).st_size // PAGE_BYTES
     if page_count >= _MAX_PAGES:
         raise UnsupportedError(

@@ -57,10 +57,11 @@ from kvcore.plugin import (
 )
 from kvcore_store_sqlite import CAPABILITIES, changelog, listing, purge, rows
 from kvcore_store_sqlite.database import DatabaseFile
-from kvcore_store_sqlite.errors import describe_error, disk_full, translate_errors, unavailable
+from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.results import edit_page
 from kvcore_store_sqlite.schema import BackupSeries, read_backup_series, read_identity
+from kvcore_store_sqlite.scrub import check_layout, read_layout
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
@@ -282,10 +283,9 @@ class SqliteStore(Store, Status):
 
     async def check_scrub(self) -> None:
         """Refuse a file whose layout another program has changed."""
-        try:
-            self._database.check_scrub()
-        except OSError as error:
-            raise unavailable("not-applied")(describe_error(error)) from error
+        with self._damage.reading():
+            layout = read_layout(self._reader)
+        check_layout(layout)
 
     async def scrub(self, position: int) -> int | None:
         """Clear the unused bytes in the next part of the file. `position` is the number of the last cleared page."""

@@ -10,7 +10,9 @@ import pytest
 from kvcore.errors import UnsupportedError
 from kvcore.model import Entry
 from kvcore_store_sqlite.database import DatabaseFile
+from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.layout import Layout
+from kvcore_store_sqlite.settings import SqliteSettings
 from tests.plugins.store_sqlite.damage import PAGE_BYTES, SHOP, VERSION, replace_bytes, serve_sqlite, write
 from tests.support.kvctl import kvctl
 
@@ -68,6 +70,29 @@ async def test_an_erasure_is_refused_with_a_remedy_that_works(path: Path, layout
         assert b"SECRET" not in path.read_bytes()
         assert (await client.get("/kv/large/39")).content == LARGE["large/39"].value
     assert kvctl("sqlite", "check", "--path", path).exit_code == 0
+
+
+async def test_an_erasure_notices_auto_vacuum_that_is_only_in_the_wal(path: Path) -> None:
+    """After a VACUUM beside a running node, the file still has its old header."""
+    async with serve_sqlite(path) as client:
+        await client.put("/kv/users/1", content=b"SECRET")
+        await client.delete("/keys", params={"prefix": "users/"})
+        with closing(apsw.Connection(str(path))) as connection:
+            connection.execute("PRAGMA busy_timeout = 5000; PRAGMA auto_vacuum = full; VACUUM").fetchall()
+
+        refusal = (await erase(client, "users/")).json()
+        assert "auto_vacuum" in refusal["detail"]
+        assert refusal.get("outcome") != "unknown"
+        assert len((await client.get("/deletions")).json()["data"]) == 1
+
+
+@pytest.mark.slow
+async def test_the_doctor_warns_of_another_layout(path: Path) -> None:
+    """An operator learns of it before an erasure is urgent."""
+    await create(path, Layout(has_pointer_maps=True))
+    (warning,) = (each for each in (await diagnose(SqliteSettings(path=str(path)))).findings if each.level != "ok")
+    assert warning.level == "warning"
+    assert "auto_vacuum" in warning.evidence
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
