@@ -9,7 +9,10 @@ import msgspec
 import typer
 
 from kvcore.plugin import (
+    DEPENDENCY_ROWS,
+    RESERVED_PREFIX,
     RESULT_TTL_S,
+    TOKENS_ROW,
     AsJson,
     Connection,
     KvcoreError,
@@ -160,10 +163,19 @@ def _run_pass(client: Client, key_id: str) -> _Pass:
             total.old += page.old
             total.rewritten += page.rewritten
             total.failed += len(page.failures)
-            total.failures += [f"{key[:200]!r}: {reason}" for key, reason in page.failures.items()]
-            del total.failures[_MAX_PRINTED_FAILURES:]
+            messages = [f"{_describe_key(key)}: {reason}" for key, reason in page.failures.items()]
+            total.failures = list(dict.fromkeys(total.failures + messages))[:_MAX_PRINTED_FAILURES]
             advance(total.checked)
 
             after = page.after
             if after is None:
                 return total
+
+
+def _describe_key(key: str) -> str:
+    """Return a key in quotes, or the purpose of a row of kvcore itself."""
+    if key == TOKENS_ROW:
+        return "the stored tokens"
+    if key.startswith(DEPENDENCY_ROWS):
+        return "what the store remembers"
+    return "the history" if key.startswith(RESERVED_PREFIX) else repr(key[:200])

@@ -32,7 +32,7 @@ _SEARCH_S: Final = 0.5
 _SAMPLE_VALUES: Final = 10
 _MAX_SAMPLE_BYTES: Final = 64 << 10
 _WITHOUT_KEYS: Final = (
-    f"this store is encrypted, but this process has no encryption keys. Set {SETTING}_file as before. To turn"
+    f"this store is encrypted, but this process has no encryption keys. Set {SETTING} as before. To turn"
     f" encryption off, put `{PLAINTEXT}` on the first line of that file, keep the keys below it, and run"
     " `kvctl encryption rewrite`"
 )

@@ -13,7 +13,8 @@ from kvcore.plugin import SHOULD_AGREE, Secret
 WRAPPER_NAME: Final = "encryption"
 PLAINTEXT: Final = "plaintext"
 """The word that stands for "not encrypted" in the list of keys. It is also used as the id of that entry."""
-SETTING: Final = "plugins.store_encryption.keys"
+SETTING: Final = "plugins.store_encryption.keys_file (or keys)"
+"""How messages name the list of keys. Most operators keep that list in a file."""
 FORMAT: Final = b"\x01"
 """The first byte of an encrypted value. The id of its key follows."""
 KEY_ID_BYTES: Final = 4

@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from msgspec.structs import replace
 
 from kvcore.plugin import (
+    RESERVED_PREFIX,
+    TOKENS_ROW,
     ApplyResult,
     Commit,
     Entry,
@@ -97,7 +99,7 @@ class EncryptedStore(StoreWrapper):
         keys = self._load_keys()
         key_id = read_key_id(data)
         if key_id not in keys:
-            remedy = "replace or delete the value" if _gives_up_missing_keys(keys) else "see the plugin's README"
+            remedy = _describe_removal(key) if _gives_up_missing_keys(keys) else "see the plugin's README"
             raise UnreadableValueError(
                 f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}."
                 f" If the key is lost, {remedy}"
@@ -202,6 +204,15 @@ class EncryptedStore(StoreWrapper):
 def _gives_up_missing_keys(key_ids: Collection[str]) -> bool:
     """Return True for a key together with `plaintext`, which is how an operator goes on after a key was lost."""
     return PLAINTEXT in key_ids and len(key_ids) > 1
+
+
+def _describe_removal(key: str) -> str:
+    """Return how an operator gets rid of a lost value. No request can name a row of kvcore itself."""
+    if key == TOKENS_ROW:
+        return "run `kvctl token reset`"
+    if key.startswith((RESERVED_PREFIX, "\0")):  # a row of the history, or a saved result
+        return "run `kvctl erase-history --prefix ''`"
+    return "replace or delete the value"
 
 
 def _derive_cipher(secret: bytes, header: bytes) -> tuple[AESGCM, bytes]:

@@ -9,6 +9,7 @@ import httpx
 import msgspec
 import pytest
 
+from kvcore.model import RESERVED_PREFIX, TOKENS_ROW
 from kvcore_store_encryption.settings import WRAPPER_NAME
 from tests.support.cluster_views import make_process, make_view
 from tests.support.fake_node import FakeNode, connect_kvctl, data_response
@@ -77,3 +78,13 @@ def test_a_rewrite_fails_while_an_old_key_may_be_needed(
     assert result.exit_code == 1, result.output
     assert result.stdout == ""
     assert message in result.stderr
+
+
+def test_a_rewrite_names_the_rows_of_kvcore_by_their_purpose(node: FakeNode) -> None:
+    """The many rows of the history take one line."""
+    failures = dict.fromkeys([f"{RESERVED_PREFIX}ka", f"{RESERVED_PREFIX}kb", TOKENS_ROW], "lost")
+    node.respond_with(AGREED, page(failures=failures), AGREED)
+    assert kvctl("encryption", "rewrite").stderr.splitlines()[:2] == [
+        "kvctl: the history: lost",
+        "kvctl: the stored tokens: lost",
+    ]

@@ -101,3 +101,16 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
 
     async with serve(tmp_path, f"{NEW} {LOST}") as client:
         assert (await client.get("/kv/h/put")).json() == "old"
+
+
+@pytest.mark.slow
+async def test_the_remedy_for_a_lost_history_is_an_erasure(tmp_path: Path) -> None:
+    """An operator can neither replace nor delete a row of the history."""
+    async with serve(tmp_path, LOST) as client:
+        await fill(client)
+
+    async with serve(tmp_path, f"{NEW} plaintext") as client:
+        assert "kvctl erase-history" in (await client.get("/history", params={"key": "h/put"})).json()["detail"]
+        failures = (await client.post("/admin/encryption/rewrite", json={"key_id": NEW_ID})).json()["failures"]
+        assert "replace or delete" in failures["plain"]
+        assert {"kvctl erase-history" in reason for key, reason in failures.items() if key not in KEYS} == {True}
