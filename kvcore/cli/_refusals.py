@@ -11,11 +11,14 @@ from msgspec.structs import replace
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import Finding, Kind
 from kvcore.backends.identity import IdentityTracker
+from kvcore.backends.store import Store
 from kvcore.cli._database_folder import check_folder
 from kvcore.cli._start_checks import check_address, list_checks
 from kvcore.config import ResolvedSettings
-from kvcore.errors import KvcoreError, PluginError, UnavailableError
+from kvcore.errors import DamagedStoreError, KvcoreError, PluginError, UnavailableError
+from kvcore.model import TOKENS_ROW
 from kvcore.node.admin.doctor import TierFindings
+from kvcore.node.auth.token_row import decode_row
 from kvcore.node.dependencies import DependencyGuard, collect_dependencies
 from kvcore.node.tiers.tier import Tier
 from kvcore.registry import PluginRegistry
@@ -92,9 +95,10 @@ async def _find_refusals(
         return {}
 
     tracker = IdentityTracker()
+    warnings: list[Finding] = []
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            refusals = await _ask_tiers(resolved, plugins, working, tracker, is_worker=is_worker)
+            refusals, warnings = await _ask_tiers(resolved, plugins, working, tracker, is_worker=is_worker)
     except PluginError:
         refusals = []  # the registry lists the plugin as broken, which is a finding of its own
     except (KvcoreError, TimeoutError) as error:
@@ -103,7 +107,7 @@ async def _find_refusals(
         refusals = [f"{type(error).__name__}: {error}"]
 
     return {
-        "store": [_describe_refusal("start", refusal) for refusal in refusals],
+        "store": [_describe_refusal("start", refusal) for refusal in refusals] + warnings,
         "queue": [_describe_refusal("start", tracker.objection)] if tracker.objection else [],
     }
 
@@ -115,11 +119,11 @@ async def _ask_tiers(
     tracker: IdentityTracker,
     *,
     is_worker: bool,
-) -> list[str]:
-    """Return the refusals of the store. Those of the queue go to `tracker`."""
+) -> tuple[list[str], list[Finding]]:
+    """Return the refusals of the store, and its warnings. The refusals of the queue go to `tracker`."""
     async with inspect_backend(resolved, plugins, "store", tracker) as opened:
         if opened is None:
-            return []
+            return [], []
 
         await opened.now_ms()  # the store passes its identity to the tracker when it connects
         for kind in working if tracker.newest else ():
@@ -131,4 +135,18 @@ async def _ask_tiers(
         # If the cache has recorded a newer identity, the store now refuses its server, so the guard's read fails.
         store = Tier("store", plugins.wrap_store(opened, resolved), resolved.settings.store)
         guard = DependencyGuard(store, collect_dependencies(resolved, plugins, store.backend), is_worker=is_worker)
-        return await guard.find_refusals()
+        refusals = await guard.find_refusals()
+        return refusals, [] if refusals or is_worker else await _check_stored_tokens(store.backend)
+
+
+async def _check_stored_tokens(store: Store) -> list[Finding]:
+    """Warn of tokens that cannot be read. A node starts all the same, but their clients get 503."""
+    damage = ""
+    with suppress(DamagedStoreError):  # damage stops no start
+        (entry,) = await store.get([TOKENS_ROW])
+        damage = decode_row(entry).damage
+    if not damage:
+        return []
+
+    remedy = "if they are lost, start a node, run `kvctl token reset`, and create them again"
+    return [Finding(level="warning", subject="stored tokens", summary="none works", evidence=damage, remedy=remedy)]

@@ -78,18 +78,24 @@ async def _can_keep(entry: Entry, backup_rows: Sequence[Entry | None], decoder: 
     if TOKENS_ROW in samples and samples[TOKENS_ROW].version > entry.version:
         return False
 
-    is_readable = not decode_row(await decoder.decode(TOKENS_ROW, entry)).damage
+    is_readable_now = not decode_row(await decoder.decode(TOKENS_ROW, entry)).damage
+    is_readable = is_readable_now
     key, sample = next(iter(samples.items()), ("", None))
     if sample is not None and find_unreadable(key, await decoder.decode(key, sample)):
         # These settings cannot read the backup, so the node will have others. Those can read the row if it is encoded
         # like the backup. Otherwise the node needs the present encryption keys too, so there must be some.
         is_encoded_alike = decoder.describe_needs(entry) == decoder.describe_needs(sample)
-        is_readable = is_encoded_alike or (is_readable and decoder.has_wrappers())
+        is_readable = is_encoded_alike or (is_readable_now and decoder.has_wrappers())
 
     if not is_readable:
         print_message(
             "these settings cannot read the stored tokens of the replaced database, so those of the backup apply."
             " Create newer tokens again"
+        )
+    elif not is_readable_now:
+        print_message(
+            "these settings can read neither the backup nor the stored tokens. Start the node with the encryption keys"
+            " of the backup. If those are lost, so are its values and the tokens"
         )
     return is_readable
 

@@ -219,6 +219,32 @@ def test_a_good_backup_restores(
 
 
 @pytest.mark.slow
+def test_an_operator_is_told_of_tokens_that_need_a_lost_key(tmp_path: Path) -> None:
+    """The restore keeps them, because the key may turn up. The doctor warns of them, although a node would start."""
+    store = Sqlite(tmp_path)
+    service = Service(tmp_path, store.settings)
+    with service.run("A") as client:
+        before_backup(client)
+    store.back_up()
+
+    restored = store.restore({"KVCORE_PLUGINS__STORE_ENCRYPTION__KEYS": spell("B")})
+    assert restored.exit_code == 0
+    assert "can read neither the backup nor the stored tokens" in restored.stderr
+
+    settings = service.settings | {"plugins.store_encryption.keys": spell("B plaintext")}
+    examined = kvctl("doctor", *(f"--set={name}={value}" for name, value in settings.items()))
+    assert examined.exit_code == 0
+    assert re.search(r"warning +stored tokens: .*kvctl token reset", examined.stdout, re.DOTALL)
+
+
+def test_a_restore_without_its_key_file_names_the_way_on(tmp_path: Path) -> None:
+    """The settings are needed only to find the database."""
+    result = kvctl("sqlite", "restore", "copy.db", KVCORE_PLUGINS__STORE_ENCRYPTION__KEYS_FILE=str(tmp_path / "lost"))
+    assert "cannot be read" in result.stderr
+    assert "name the database with --path" in result.stderr
+
+
+@pytest.mark.slow
 def test_a_running_node_follows_an_acceptance_at_once(tmp_path: Path) -> None:
     """After a move to a stack with a queue, the very next lock has a higher fencing token than on the old node."""
     with required(PostgresServer) as server:

@@ -205,7 +205,11 @@ def _get_configured_path(config: Path | None) -> Path:
     Raises:
         SettingsError: the settings choose another store, or nothing shows that the command runs in the node's folder.
     """
-    resolved, _ = load_settings(None, config, None)
+    try:
+        resolved, _ = load_settings(None, config, None)
+    except SettingsError as error:
+        raise error.with_message(f"{error}. To do without the settings, name the database with --path") from error
+
     settings = resolved.backends["store"]
     if not isinstance(settings, SqliteSettings):
         backend = resolved.settings.store.backend
