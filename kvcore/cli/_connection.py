@@ -213,7 +213,8 @@ def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) 
         return f"{text}. Choose the token with {TOKEN_VARIABLE} or --token-file"
     if isinstance(error, RateLimitedError):
         return f"{text}. Wait, or use `kvctl batch` to send many operations in one request"
-    if isinstance(error, UnsupportedError) and "token" not in text:  # the routes for tokens name their own remedy
+    # The routes for tokens name their own remedy, and so does an error that names a command.
+    if isinstance(error, UnsupportedError) and "token" not in text and "`kvctl " not in text:
         return f"{text}. `kvctl plugins` lists what each backend supports"
     if isinstance(error, WrongTypeError):
         return f"{text}. `kvctl put` stores text: add --json-value to store a number or an object"

@@ -41,6 +41,7 @@ from kvcore.errors import ForbiddenError, NotInHistoryError
 if TYPE_CHECKING:
     from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
 
+_DAMAGED: Final = "its record is damaged or lost"
 _REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
 
 
@@ -206,6 +207,9 @@ def _find_repeat(client: Client, deletion: Deletion, counts: UndoCounts) -> str 
 
 
 def _describe_deletion(deletion: Deletion) -> str:
+    if _is_damaged(deletion):
+        return f"deletion {deletion.id} at {_format_time(deletion.time)} ({_DAMAGED})"
+
     keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
     action = f"{escape_line(deletion.author)} deleted {keys}".lstrip()
     text = f"deletion {deletion.id}: {action} at {_format_time(deletion.time)}"
@@ -214,11 +218,20 @@ def _describe_deletion(deletion: Deletion) -> str:
 
 
 def _format_deletions(deletions: list[Deletion]) -> str:
-    rows = [
-        (item.id, _format_time(item.time), item.author or "-", f"{item.keys:,}", repr(item.prefix), _format_state(item))
-        for item in deletions
-    ]
+    rows = [(item.id, _format_time(item.time), *_format_record(item)) for item in deletions]
     return format_table([("ID", "TIME", "AUTHOR", "KEYS", "PREFIX", ""), *rows]) if rows else "no deletions to undo"
+
+
+def _format_record(deletion: Deletion) -> tuple[str, str, str, str]:
+    if _is_damaged(deletion):
+        return "?", "?", "?", _DAMAGED
+    return deletion.author or "-", f"{deletion.keys:,}", repr(deletion.prefix), _format_state(deletion)
+
+
+def _is_damaged(deletion: Deletion) -> bool:
+    from kvcore.wire.history import DAMAGED_RECORD
+
+    return deletion.author == DAMAGED_RECORD
 
 
 def _format_state(deletion: Deletion) -> str:

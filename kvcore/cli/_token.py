@@ -87,6 +87,8 @@ def create(
     if url is None:
         path, configured = _load_token_sources(connection, file, profile, config, overrides)
         _create_in_file(path, configured, entry, as_json=as_json)
+        if file is None and os.environ.get(URL_VARIABLE):
+            print_message(f'the store does not have this token. To create one there, add --url "${URL_VARIABLE}"')
     else:
         _create_in_store(replace(connection, url=url), entry, as_json=as_json)
 

@@ -437,7 +437,8 @@ def _fetch_grant(connection: Connection) -> Grant:
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     skipped = summary.skipped
-    unchanged = f", {summary.unchanged:,} of them were there already" if summary.unchanged else ""
+    unchanged = f" and {summary.unchanged:,} already there" if summary.unchanged else ""
+    written = summary.written - summary.unchanged
     remedy = "to replace those keys, import with --overwrite and without --keep-versions"
     rare_counts = {
         "folders skipped": skipped.folders,
@@ -446,7 +447,7 @@ def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     }
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
-        f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB{unchanged}),"
+        f" {written:,} {'valid' if dry_run else 'written'}{unchanged} ({summary.bytes / 1e6:,.1f} MB),"
         f" {skipped.expired:,} expired,"
         + "".join(f" {count:,} {text}," for text, count in rare_counts.items() if count)
         + f" {summary.failed:,} failed"

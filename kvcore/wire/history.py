@@ -1,7 +1,7 @@
 """The versions of a key, and deletions that can be undone: `/history`, `/deletions`, `/undo` and `/admin/history`."""
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, field
@@ -9,6 +9,9 @@ from msgspec import Meta, field
 from kvcore.model import VERSION_PATTERN
 from kvcore.wire.keys import Cursor, Prefix
 from kvcore.wire.kv import Key, KeyVersion, Timestamp
+
+DAMAGED_RECORD: Final = "(damaged record)"
+"""The author of a deletion whose record cannot be read. Its prefix and its number of keys are unknown."""
 
 _DeletionId = Annotated[
     str, Meta(pattern="^[0-9a-f]{24}$", description="The id of a deletion by prefix, as `GET /deletions` lists it.")

@@ -32,6 +32,7 @@ from kvcore.backends.wrapper import find_unreadable, is_damaged
 from kvcore.config.settings import HistorySettings
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Version, version_ms
 from kvcore.node.commits.builder import CommitBuilder, SnapshotReader, row_bytes
+from kvcore.wire.history import DAMAGED_RECORD
 
 DELETIONS: Final = RESERVED_PREFIX + "d"
 VERSIONS: Final = RESERVED_PREFIX + "k"
@@ -231,7 +232,7 @@ def read_deletion(stored: SnapshotReader, deletion_id: str) -> DeletionRecord | 
     entry = stored.snapshot.entries[name] if stored.has(name) else None
     if entry is not None and is_damaged(entry):
         expires_at_ms = entry.expires_at_ms or stored.now_ms + int(1000 * HistorySettings().undo_s)
-        return DeletionRecord("", "(damaged record)", expires_at_ms, is_fenced=False)
+        return DeletionRecord("", DAMAGED_RECORD, expires_at_ms, is_fenced=False)
     return stored.read(name, DeletionRecord)
 
 

@@ -360,6 +360,7 @@ def test_the_list_shows_what_tokens_allow_but_not_the_tokens() -> None:
         ("list", 0, "--url"),
         ("list --token-file {file}", 2, "use --file"),
         ("list --token-file {file} --url 127.0.0.1:1", 1, "with --file"),
+        ("create shop --scope read", 0, 'add --url "$KVCORE_URL"'),
     ],
 )
 def test_a_likely_mistake_with_tokens_gets_advice(tmp_path: Path, command: str, exit_code: int, advice: str) -> None:

@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 from kvcore.cli import _options
+from kvcore.wire.history import DAMAGED_RECORD
 from tests.support.fake_node import (
     VERSION,
     FakeNode,
@@ -343,6 +344,18 @@ def test_undo_lists_all_deletions(node: FakeNode) -> None:
     assert output.count("\n") == 102
     assert "\x1b" not in output
     assert "2025-11-24T03:40:23Z" in output
+
+
+def test_undo_does_not_show_a_damaged_record_as_a_deletion_of_all_keys(node: FakeNode) -> None:
+    """Its empty prefix only stands in for one that is unknown."""
+    node.respond_with(data_response([deletion(prefix="", author=DAMAGED_RECORD)], cursor=None))
+    assert kvctl("undo").stdout.split()[7:] == ["?", "?", "?", "its", "record", "is", "damaged", "or", "lost"]
+
+
+def test_a_refusal_that_names_its_remedy_gets_no_other(node: FakeNode) -> None:
+    """The list of plugins would not help."""
+    node.respond_with(problem(501, "unsupported", detail="run `kvctl sqlite backup`"))
+    assert kvctl("erase-history", "k", "--yes").stderr.endswith("run `kvctl sqlite backup`\n")
 
 
 def page(*keys: str, cursor: str | None = None) -> httpx.Response:

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from kvcore.backends.authenticator import UNRESTRICTED, Grant, Scope
+from kvcore.cli._transfer import _format_import_summary
 from kvcore.cli.transfer import request_size, writer
 from kvcore.cli.transfer.dry_run import DryRunWriter
 from kvcore.cli.transfer.entries import ImportItem
@@ -514,3 +515,9 @@ def test_latency_does_not_keep_requests_small(
         assert ItemWriter(client, keep_versions=False)(items) == ["written"] * len(items)
 
     assert len(requests) <= 8
+
+
+def test_a_repeated_import_says_that_it_has_written_nothing(run: ImportRunner) -> None:
+    """The key had its value already."""
+    run(b'{"key": "a", "value": 1}\n')
+    assert " 0 written and 1 already there (" in _format_import_summary(run(), dry_run=False)
