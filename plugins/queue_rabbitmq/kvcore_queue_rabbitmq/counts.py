@@ -168,7 +168,7 @@ class QueueCounter:
 
         workers = [count for count in counts if count.channel == "writes"]
         silent = max(0, consumers["writes"] - len(workers))
-        names = {worker.name for worker in workers}
+        names = {count.name for count in counts}
         if not self._silent.are_lost(silent, names, counted_at, self._requeue_timeout_s):
             return _Held(consumers)
 

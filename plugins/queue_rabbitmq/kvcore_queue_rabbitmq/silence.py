@@ -29,17 +29,18 @@ class SilentConsumers:
     """Remembers since when consumers have not replied.
 
     RabbitMQ only tells their number. So if one consumer has been lost for an hour, and a second one falls silent now,
-    the time starts again. It also starts again if a consumer that has replied before falls silent, because the number
-    stays the same if a lost broker returns at that moment.
+    the time starts again. It also starts again if any process that has replied before falls silent, for two reasons.
+    The number stays the same if a lost broker returns at that moment. And a worker may hang some seconds before the
+    rest of its machine, whose broker then keeps the worker's messages for the whole time from that later moment.
     """
 
     def __init__(self) -> None:
         self._since: list[float] = []  # item n: since when more than n consumers have been silent
-        self._missing_since: dict[str, float] = {}  # by name; infinite for a consumer that still replies
+        self._missing_since: dict[str, float] = {}  # by name; infinite for a process that still replies
         self._recorded_at = -math.inf
 
     def record_reply(self, name: str) -> None:
-        """Note that a consumer is alive. One that always replies too late is therefore never given up."""
+        """Note that a process is alive. One that always replies too late is therefore never given up."""
         self._missing_since[name] = math.inf
 
     def are_lost(self, silent: int, repliers: Collection[str], asked_at: float, timeout_s: float) -> bool:

@@ -55,7 +55,7 @@ class UnackedCounter:
     process that needs this number broadcasts a request through an exchange, and every process with consumers replies.
     `kvctl doctor` collects the warnings of all processes in the same way.
 
-    `on_late_reply` gets the name of each consumer of "writes" that replies after `ask` has returned.
+    `on_late_reply` gets the name of each process that replies after `ask` has returned.
     """
 
     def __init__(
@@ -206,8 +206,7 @@ class UnackedCounter:
             return
 
         for count in counts:
-            if count.channel == "writes":
-                self._on_late_reply(count.name)
+            self._on_late_reply(count.name)
 
 
 async def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:

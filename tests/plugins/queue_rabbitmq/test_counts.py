@@ -176,3 +176,23 @@ async def test_the_loss_of_a_leader_ends_no_connection_to_another_broker(queue, 
 
         assert await connection.peek(name) is None
     await asyncio.to_thread(cluster.restore)
+
+
+@pytest.mark.slow
+async def test_the_wait_for_a_hung_worker_starts_again_when_its_machine_follows(queue, settings):
+    """The node of that machine falls silent later, and with it perhaps the broker that has the worker's messages."""
+    queue.session.counter._requeue_timeout_s = 3
+    async with (
+        connected_queue(settings) as worker,
+        worker.consume("writes", 1),
+        connected_queue(settings) as node,
+        node.consume("refreshes", 1),
+    ):
+        await read_known_stats(queue)
+        worker._consumers.clear()
+        assert (await queue.stats()).unacked is None
+        assert (await read_known_stats(queue)).consumers["writes"] == 0
+
+        node._consumers.clear()
+        assert (await queue.stats()).unacked is None
+        assert (await read_known_stats(queue)).consumers == {"writes": 0, "refreshes": 0}
