@@ -32,7 +32,7 @@ SQLITE_NOT_FOR_CLIENTS = {
 PGWIRE_NOT_FOR_CLIENTS = {
     "parts of other statements": "dangers log",
     "connecting": "connection_limit identity layout may_log may_use server_info server_version session system_id timeline",
-    "kvctl store": "accept applied_migrations columns own_schemas record_migration visible",
+    "kvctl store": "accept applied_migrations columns own_schemas public_grants record_migration visible",
     "the doctor's checks of servers": "long_transactions privileges replication",
     "a failover, or a server with limits": "log_watermarks_without_wal mark_replaced stalled",
     "the timers of a node": "purge_reports save_report",
