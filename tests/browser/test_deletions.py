@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from kvcore.client import Client
+from kvcore.wire.history import DAMAGED_RECORD
 from tests.browser.console import PHONE, Console, ConsoleFactory, get_text
 from tests.support.poison_node import PoisonNode
 
@@ -73,3 +74,17 @@ def test_the_open_list_follows_the_deletions(
     client.delete_prefix(f"{key}/b/")
     expect(get_row(console, f"{key}/b/").get_by_text("in 23 hours")).to_be_visible()
     expect(undo).to_be_focused()
+
+
+@pytest.mark.slow
+def test_a_damaged_record_is_not_shown_as_a_deletion_of_all_keys(
+    open_console: ConsoleFactory, node: PoisonNode
+) -> None:
+    """Its empty prefix only stands in for one that is unknown."""
+    times = {"time": "2030-01-01T00:00:00Z", "expires_at": "2030-01-02T00:00:00Z"}
+    record = {"id": "0" * 24, "prefix": "", "author": DAMAGED_RECORD, "keys": 0, "restored": 0, "complete": False}
+    page = {"data": [record | times], "cursor": None, "enabled": True}
+    console = open_console(node.url, "deletions")
+    console.page.route("**/deletions?*", lambda route: route.fulfill(json=page))
+    console.press("Reload")
+    expect(get_row(console, "unknown").get_by_role("cell").first).to_have_text("unknown")

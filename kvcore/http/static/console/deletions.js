@@ -27,6 +27,8 @@ import { undo } from "./undo.js";
 const PAGE_SIZE = 50;
 const AUTHOR_CHARACTERS = 60;
 const INTERVAL_MS = 2000;
+/** The author of a deletion whose record cannot be read. Its prefix and its number of keys are unknown. */
+const DAMAGED_RECORD = "(damaged record)";
 
 /** How many deletions the user has asked for. */
 let limit = PAGE_SIZE;
@@ -119,18 +121,20 @@ async function readDeletions(isBackground) {
 /** @param {Deletion} deletion */
 function createRow(deletion) {
   const { id, prefix, author, time, expires_at: expiresAt, keys, restored, complete } = deletion;
+  const isDamaged = author === DAMAGED_RECORD;
   const remarks = [
     restored > 0 && restored < keys && `${restored.toLocaleString("en")} restored`,
-    !complete && "interrupted, or still running",
+    !complete && !isDamaged && "interrupted, or still running",
   ].filter(Boolean);
-  const label = prefix ? renderKey(prefix) : [element("em", {}, "all keys")];
+  const label = prefix ? renderKey(prefix) : [element("em", {}, isDamaged ? "unknown" : "all keys")];
+  const count = isDamaged ? "unknown" : formatCount(keys, "key");
   const isRestored = keys > 0 && restored >= keys;
   const canUndo = restored < keys && mayWritePrefix(prefix);
   return element(
     "tr",
     { "data-id": id, "data-focus": `#deletions [data-id="${id}"] button, #deletions [data-id="${id}"] a` },
     element("th", { scope: "row", class: "key" }, element("a", { href: buildKeysUrl(prefix) }, ...label)),
-    element("td", {}, formatCount(keys, "key"), element("span", { class: "note" }, remarks.map((text) => `, ${text}`).join(""))),
+    element("td", {}, count, element("span", { class: "note" }, remarks.map((text) => `, ${text}`).join(""))),
     element("td", { class: "author", "data-label": "by" }, ...renderKey(author, AUTHOR_CHARACTERS)),
     element("td", {}, relativeTime(new Date(time))),
     element("td", { "data-label": "Undo expires" }, relativeTime(new Date(expiresAt), { pastText: "expired" })),
