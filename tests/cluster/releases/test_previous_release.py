@@ -204,11 +204,13 @@ def test_the_previous_release_opens_a_new_sqlite_database(previous: Release, tmp
 
 
 def test_the_plugins_of_the_previous_release_work(previous: Release, tmp_path: Path) -> None:
-    """A node loads the old example plugin and the old bundled plugins, and keeps tokens in the old store plugin."""
+    """A node loads the old example plugin and old bundled plugins, and keeps tokens in the old store plugin."""
     packages = tmp_path / "packages"
     options = ("--no-deps", f"--python={sys.executable}", f"--target={packages}")  # ignores the plugin's pin of kvcore
     run("uv", "pip", "install", *options, str(previous.sources / "examples/audit"), cwd=tmp_path)
-    path = os.pathsep.join(map(str, [packages, *previous.sources.glob("plugins/*/")]))
+    # The caches name the capability ACCEPTED_WRITES, whose removal is an upgrade step.
+    bundled = [folder for folder in previous.sources.glob("plugins/*/") if not folder.name.startswith("cache_")]
+    path = os.pathsep.join(map(str, [packages, *bundled]))
 
     with sqlite_node(CURRENT, tmp_path, PYTHONPATH=path, KVCORE_PLUGINS__AUDIT__PREFIX="shop/sold") as node:
         CURRENT.place_order(node.url, "shop/")
