@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -72,8 +73,8 @@ def _build_call(prefix: str, cursor: str) -> Call[tuple[ChangePage, datetime]]:
     def parse(response: ReceivedResponse) -> tuple[ChangePage, datetime]:
         return parse_change_page(response), _estimate_time(response)
 
-    call: Call[object] = build_changes_call(prefix, cursor, values=True, wait_s=0)
-    return replace(call, parse=parse)  # type: ignore[return-value]  # `replace` cannot change the type of the result
+    call: Call[Any] = build_changes_call(prefix, cursor, values=True, wait_s=0)  # `parse` changes the result's type
+    return replace(call, parse=parse)
 
 
 def _estimate_time(response: ReceivedResponse) -> datetime:

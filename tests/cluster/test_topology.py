@@ -301,6 +301,7 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
             assert client.get(poison.key, min_version=poison.version, wait_s=10) is not None
 
 
+@pytest.mark.slow
 async def test_a_replay_of_all_reaches_the_letters_behind_those_that_stay(topology: Topology, key: str) -> None:
     """The database still refuses more than a thousand. The queue has the first letters twice, as after a crash."""
     clock = HybridClock(max_ahead_ms=1000)
@@ -308,8 +309,8 @@ async def test_a_replay_of_all_reaches_the_letters_behind_those_that_stay(topolo
     letters = [(name, pack([Mutation(name, Entry(clock.stamp(), b"1"))]), "for a test") for name in keys]
     url = ("--url", topology.urls[0])
     async with topology.queue() as queue, _database(topology) as database:
-        for part in (letters[:200], letters):
-            await queue.session.publisher.dead_letter(part)
+        for start in (0, *range(0, len(letters), 200)):
+            await queue.session.publisher.dead_letter(letters[start : start + 200])
         await database.execute(f"ALTER TABLE kvcore_entries ADD CONSTRAINT no_bad CHECK (key NOT LIKE '{key}/bad/%')")
         try:
             result = await asyncio.to_thread(kvctl, "dead-letters", "replay", "--all", *url)

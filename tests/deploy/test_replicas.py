@@ -54,7 +54,7 @@ def test_kubernetes_and_the_guide_have_the_settings_of_compose() -> None:
     """So the test with real servers covers them too."""
     cluster, _ = yaml.safe_load_all((DEPLOY / "kubernetes/servers/rabbitmq.yaml").read_text())
     log_limit = "raft.wal_max_size_bytes = 32000000\n"
-    assert cluster["spec"]["rabbitmq"]["additionalConfig"] == RECONCILIATION + log_limit
+    assert cluster["spec"]["rabbitmq"]["additionalConfig"] == RECONCILIATION + log_limit + "net_ticktime = 10\n"
     assert RECONCILIATION in (DEPLOY.parent / "plugins/queue_rabbitmq/README.md").read_text()
 
 

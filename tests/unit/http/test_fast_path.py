@@ -734,8 +734,8 @@ async def test_an_unconditional_write_does_not_wait_for_a_conditional_one() -> N
 
 
 @pytest.mark.parametrize("line", ["PUT /kv", "PATCH /kv", "POST /batch"])
-async def test_a_request_that_waits_for_a_queued_version_delays_no_other(line: str) -> None:
-    """The other one of its group gets one response, at once."""
+async def test_a_condition_on_an_unknown_version_delays_no_request(line: str) -> None:
+    """The cache would have pinned that version if it were queued. So each request of the group gets its response."""
 
     def build(key: str, version: Version) -> bytes:
         if line == "POST /batch":
@@ -746,13 +746,12 @@ async def test_a_request_that_waits_for_a_queued_version_delays_no_other(line: s
 
     async with open_server(queue__backend="fake", worker__in_node="true") as server:
         fill(server, "a", "b")
-        waiting, other = server.send(build("a", NEWER), build("b", OLD))
+        failing, other = server.send(build("a", NEWER), build("b", OLD))
         assert len(server.harness.connections.tasks) == 1
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert waiting.written == b""
+        assert failing.count_responses(412) == 1
         assert other.count_responses(200) == 1
         await server.wait_until_idle()
-        assert waiting.count_responses(412) == 1
         assert len(other.writes) == 1
 
 
