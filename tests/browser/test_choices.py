@@ -139,6 +139,7 @@ def test_a_time_to_live_has_weeks_and_any_case(console: Console, client: Client,
     expect(console.ttl).to_be_focused()
 
 
+@pytest.mark.slow
 def test_a_time_to_live_is_read_as_people_type_it(console: Console, client: Client, key: str) -> None:
     """A mistake is explained in the words of the form, and nothing is saved."""
     console.create(key, "1")
@@ -156,6 +157,7 @@ def test_a_time_to_live_is_read_as_people_type_it(console: Console, client: Clie
         assert saved.value.url.endswith(f"&ttl={ttl_s}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["a/", "a/1"], ids=["folder", "beginning of a name"])
 def test_starts_with_outlasts_a_reload(console: Console, client: Client, key: str, ending: str) -> None:
     """The field shows what narrows the list, and the next search covers the folder again."""
