@@ -14,9 +14,10 @@ from kvcore.plugin import ZERO, Draft, Version, version_ms
 
 
 class Missing(msgspec.Struct, frozen=True, gc=False):
-    """A watched key that did not exist. `version` is its `Draft.version`, and `at_ms` the time of the `WATCH`."""
+    """A watched key that did not exist. The attributes are from the `Draft` of the `WATCH`."""
 
     version: Version
+    purge_horizon: Version
     at_ms: int
 
 
@@ -26,7 +27,8 @@ Watched: TypeAlias = Version | Missing
 
 def read_state(draft: Draft, key: str) -> Watched:
     """Return what `WATCH` remembers of a key."""
-    return draft.version(key) if draft.exists(key) else Missing(draft.version(key), draft.now_ms)
+    version = draft.version(key)
+    return version if draft.exists(key) else Missing(version, draft.purge_horizon, draft.now_ms)
 
 
 def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
@@ -40,4 +42,5 @@ def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
     version = draft.version(key)
     if version != ZERO:
         return version != watched.version
-    return version_ms(draft.purge_horizon) >= watched.at_ms
+    # The time alone does not show a purge, because the horizon is in the future after a clock was set back.
+    return draft.purge_horizon != watched.purge_horizon and version_ms(draft.purge_horizon) >= watched.at_ms

@@ -256,6 +256,13 @@ def test_a_purge_hides_no_change_from_watch(redis: Wire, store: FakeStore, horiz
     assert redis.pipeline(("MULTI",), ("EXEC",))[-1] == reply
 
 
+@on_fake_store
+def test_a_purge_before_watch_is_no_change(redis: Wire, store: FakeStore) -> None:
+    """After a clock was set back, the purge horizon is in the future. A client would retry until then."""
+    store.purge_horizon = version_at(time.time_ns() // 1_000_000 + 3_600_000)
+    assert redis.pipeline(("WATCH", "a"), ("MULTI",), ("EXEC",))[-1] == []
+
+
 def test_exec_fails_after_a_foreign_write_or_a_failed_watch(redis: Wire, http: httpx.Client) -> None:
     """A client that sends everything at once cannot react to the error of `WATCH`."""
     transaction = [("MULTI",), ("SET", "a", 1), ("EXEC",)]
