@@ -143,7 +143,7 @@ def test_a_time_to_live_has_weeks_and_any_case(console: Console, client: Client,
 def test_a_time_to_live_is_read_as_people_type_it(console: Console, client: Client, key: str) -> None:
     """A mistake is explained in the words of the form, and nothing is saved."""
     console.create(key, "1")
-    mistakes = {"0": "1 second", "0m": "1 second", "99999999999d": "100 years", " 6 M": "months"}
+    mistakes = {"0": "1 second", "0m": "1 second", "99999999999d": "100 years", " 6 M": "months", "1M 15d": "months"}
     for text, advice in (mistakes | dict.fromkeys(["1 month", "1h 30", "-1h", "1,5h", "1.000s"], "1h30m")).items():
         console.ttl.fill(text)
         console.press("Save")

@@ -15,6 +15,8 @@ const UNITS = [
 ];
 /** Three decimals are left out, because `1.000` means a thousand in many countries. */
 const PART = /(\d+(?:\.\d\d?)?)\s*([a-z]+)(?:\s+and\s+|,?\s*)/gy;
+/** A capital M as the first unit, as in `6M` or `1M 15d`. Before seconds, it can only mean minutes. */
+const MINUTES_OR_MONTHS = /^\s*[\d.]+\s*M(?![A-Za-z]|\s*[\d.]+\s*[sS])/;
 const ADVICE = "Enter for example 90s, 15m, 1h30m, 7d, 2w or never.";
 
 /**
@@ -26,7 +28,7 @@ const ADVICE = "Enter for example 90s, 15m, 1h30m, 7d, 2w or never.";
 export function parseTtl(input) {
   const text = input.trim().toLowerCase();
   if (text === "" || text === "never") return {};
-  if (/^\s*[\d.]+\s*M\s*$/.test(input)) return { mistake: "“M” may mean minutes or months. Use “min”, or days such as 30d." };
+  if (MINUTES_OR_MONTHS.test(input)) return { mistake: "“M” may mean minutes or months. Use “min”, or days such as 30d." };
 
   const seconds = /^\d+$/.test(text) ? Number(text) : addParts(text);
   if (Number.isNaN(seconds)) return { mistake: `Use seconds, minutes, hours, days or weeks. ${ADVICE}` };
