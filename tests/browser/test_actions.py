@@ -205,7 +205,7 @@ def test_a_value_that_cannot_be_kept_is_deleted_only_on_request(console: Console
     """The page reads a value for "Undo" before it deletes the key."""
     client.put(f"{key}/a", 1, ack="stored")
     console.open(f"keys?prefix={key}/")
-    console.page.route("**/raw*", lambda route: route.fulfill(status=429, json={"title": "Too many requests"}))
+    console.page.route("**/raw*", lambda route: route.fulfill(status=500, json={"title": "Unreadable value"}))
     console.check("a")
     console.press("Delete selected")
     console.confirm("Delete")
@@ -216,6 +216,26 @@ def test_a_value_that_cannot_be_kept_is_deleted_only_on_request(console: Console
     expect(console.dialog("Delete")).to_contain_text("You cannot undo this.")
     console.confirm("Delete")
     expect(console.result).to_have_text("Deleted 1 key.")
+
+
+@pytest.mark.parametrize(("status", "problem"), [(429, "rate-limited"), (503, "overloaded")])
+def test_a_busy_node_is_no_reason_to_delete_without_undo(
+    console: Console, client: Client, key: str, status: int, problem: str
+) -> None:
+    """The values can be read a moment later, so the deletion stops."""
+    for name in "ab":
+        client.put(f"{key}/{name}", 1, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    document = {"type": f"/problems/{problem}", "title": "Busy"}
+    console.page.route("**/raw*", lambda route: route.fulfill(status=status, json=document))
+    console.check("a")
+    console.check("b")
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(console.alert).to_contain_text("Could not delete 2 of 2")
+    assert "without undo" not in console.alert.inner_text()
+    expect(console.alert).to_contain_text("did not try the remaining 1")
+    assert get_text(client, f"{key}/a") == "1"
 
 
 def test_a_key_that_is_gone_is_not_deleted_anyway(draft: Console, client: Client, key: str) -> None:

@@ -21,6 +21,8 @@ const MAX_LISTED_FAILURES = 10;
 const COUNT_MS = 3000;
 /** These statuses concern only one key or folder. Any other error ends the deletion, because the rest would fail too. */
 const LOCAL_STATUSES = [400, 403, 409, 412, 422];
+/** A value can be read after these problems, so they are no reason to delete it without an undo. */
+const PASSING_PROBLEMS = ["/problems/unavailable", "/problems/overloaded", "/problems/rate-limited"];
 
 /** @typedef {(count: number, part?: Deleted | null) => void} AddDeleted counts keys; `part` can restore them */
 
@@ -183,7 +185,7 @@ function formatResult(deleted, isUncertain) {
 async function deleteKey(key, version, canUndo, addDeleted) {
   const entry = await readEntry(key, { minVersion: version, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
     if (!canUndo) return null;
-    if (error.status === 0 || error.status === 401 || error.type === "/problems/unavailable") throw error; // as the rest would
+    if (error.status === 0 || error.status === 401 || PASSING_PROBLEMS.includes(error.type)) throw error; // as the rest would
     throw new Refusal(`The console cannot read the value to keep it for an undo. ${formatProblem(error)}`, true);
   });
   const removal = entry?.version === version ? { entry } : null;
