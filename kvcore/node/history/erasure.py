@@ -22,8 +22,9 @@ from typing import Final
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
+from kvcore.backends.wrapper import is_damaged
 from kvcore.errors import UnreadableValueError, UnsupportedError, outcome_not_applied, outcome_unknown_if
-from kvcore.model import RESERVED_PREFIX, Entry, Mutation
+from kvcore.model import RESERVED_PREFIX, Entry, Mutation, Version
 from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import (
     DELETIONS,
@@ -218,7 +219,7 @@ class Eraser:
             elif builder.has(page.keys_row):
                 # This commit removes the page. An undo must not report it as lost.
                 record.pages -= 1
-            put_deletion(builder, page.deletion_id, record)
+            _update_record(builder, page.deletion_id, record)
 
         if erased:
             keys = [item.key for item in erased]
@@ -229,6 +230,12 @@ class Eraser:
 
     async def _read_keys(self, page: PageName) -> list[KeptKey]:
         return read_keys(await self._store.read([page.keys_row]), page)
+
+
+def _update_record(builder: CommitBuilder, deletion_id: Version, record: DeletionRecord) -> None:
+    """Save a record, unless it stands in for a damaged one. Its empty prefix would stop all earlier undos."""
+    if not is_damaged(builder.snapshot.entries[DELETIONS + deletion_id]):
+        put_deletion(builder, deletion_id, record)
 
 
 def _release_tombstones(builder: CommitBuilder, items: Iterable[KeptKey]) -> None:

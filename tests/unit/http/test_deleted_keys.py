@@ -11,8 +11,10 @@ import pytest
 
 from kvcore.backends.operations import Write
 from kvcore.backends.queue import DeadLetter
+from kvcore.backends.wrapper import UnreadableEntry
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
+from kvcore.node.commits.history_rows import DELETIONS
 from kvcore.node.history import erasure, overlaps
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.prefixes.operations import PrefixOperations
@@ -61,6 +63,21 @@ async def test_an_undo_skips_the_keys_of_a_later_deletion(
     assert await api.undo(first, dry_run=True) == (len(restored), 0, skipped)
     assert await api.undo(first) == (len(restored), 0, skipped)
     assert list(await api.values()) == restored
+
+
+async def test_an_erasure_does_not_turn_a_damaged_record_into_a_deletion_of_all_keys(api: Api) -> None:
+    """The empty prefix that stands in for the lost one would cover the keys of every earlier deletion."""
+    await api.put("a/1", "u/1", "u/2")
+    first, later = await api.delete("a/"), await api.delete("u/")
+    row = api.store._entries[DELETIONS + later]
+    api.store._entries[DELETIONS + later] = UnreadableEntry(
+        row.version, row.value, "@damaged:0", row.expires_at_ms, is_damaged=True
+    )
+
+    assert await api.service.eraser.erase("u/1", is_prefix=False) == (1, None)
+    assert await api.undo(first) == (1, 0, {})
+    assert await api.undo(later) == (1, 0, {})
+    assert list(await api.values()) == ["a/1", "u/2"]
 
 
 async def test_an_undo_names_the_later_deletion_that_must_be_undone_first(api: Api) -> None:
