@@ -48,11 +48,13 @@ class Reservation(msgspec.Struct, frozen=True, gc=False):
         granted: The caller has the lease.
         version: If the slot has an entry, the version of that entry. No lease is granted then.
         holder: If a reader was refused because another caller has the lease, the id of that lease.
+        is_unpinned: The entry is certainly not pinned: see `Pinning`. A cache that says so spares transactions a call.
     """
 
     granted: bool
     version: Version | None = None
     holder: str = ""
+    is_unpinned: bool = False
 
 
 Slot = Entry | Lease | None

@@ -161,7 +161,7 @@ class CacheConformance(BackendConformance):
         low, middle, high = (Entry(successor(version(1), version(n)), b"value") for n in (2, 3, 4))
         await _fill(cache, {prefix: low})
         await cache.install([InstallRequest(prefix, middle, "", LONG_MS), InstallRequest(prefix, low, "", LONG_MS)])
-        assert list(await cache.reserve([ReserveRequest(prefix, "mine", False, LONG_MS)])) == [
+        assert await perform(cache, [ReserveRequest(prefix, "mine", False, LONG_MS)]) == [
             Reservation(False, middle.version)
         ]
         refreshes = [RefreshRequest(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
@@ -377,6 +377,8 @@ class CacheConformance(BackendConformance):
         pinned = {f"{prefix}delete": Entry(version(6)), f"{prefix}put": FIVE}
         await _fill(cache, pinned, ttl_ms=SHORT_MS, accepted=True)
         assert await _list_pinned(other, prefix) == pinned
+        reservations = await other.reserve([ReserveRequest(key, "theirs", False, LONG_MS) for key in pinned])
+        assert not any(reservation.is_unpinned for reservation in reservations)
 
         await self._wait_for_short_ttl(cache, prefix)
         await other.clear()
@@ -681,8 +683,6 @@ async def _exercise(cache: Cache, key: str, number: int) -> None:
     assert list(await cache.reserve([ReserveRequest(key, lease_id, True, LONG_MS)])) == [Reservation(granted=True)]
     await cache.install([InstallRequest(key, entry, lease_id, LONG_MS)])
     assert list(await cache.read([key])) == [entry]
-    assert list(await cache.reserve([ReserveRequest(key, "another", False, LONG_MS)])) == [
-        Reservation(False, entry.version)
-    ]
+    assert await perform(cache, [ReserveRequest(key, "another", False, LONG_MS)]) == [Reservation(False, entry.version)]
     await cache.refresh([RefreshRequest(key, version(number + 2), None, LONG_MS)])
     assert list(await cache.read([key])) == [None]

@@ -37,7 +37,8 @@ async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reserva
     installs = [request for request in requests if isinstance(request, InstallRequest)]
     refreshes = [request for request in requests if isinstance(request, RefreshRequest)]
     if reserves:
-        return await cache.reserve(reserves)
+        # The pure functions know no pins, and a cache need not report them.
+        return [msgspec.structs.replace(result, is_unpinned=False) for result in await cache.reserve(reserves)]
     if installs:
         return await cache.install(installs)
     return await cache.refresh(refreshes)

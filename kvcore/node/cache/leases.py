@@ -32,6 +32,7 @@ class Leases(msgspec.Struct):
         id: The id of all these leases. No other attempt has this id.
         granted: The keys for which the cache has confirmed the lease.
         versions: The versions of the keys that have an entry in the cache, and therefore got no lease.
+        pinned: The keys in `versions` whose entries may be accepted writes that the store lacks.
         open: The keys whose lease may exist, and has not been filled or dropped yet.
     """
 
@@ -39,6 +40,7 @@ class Leases(msgspec.Struct):
     issuer: LeaseIssuer
     granted: set[str] = set()
     versions: dict[str, Version] = {}
+    pinned: list[str] = []
     open: set[str] = set()
 
     def id_of(self, key: str) -> str:

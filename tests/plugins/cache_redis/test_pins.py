@@ -109,3 +109,19 @@ async def test_the_ping_names_a_forbidden_command(private_server, make_settings,
         redis_command(private_server.port, "ACL", "SETUSER", "default", f"-{command}")
         with pytest.raises(UnavailableError, match=command):
             await cache.ping()
+
+
+async def test_a_reservation_tells_whether_its_entry_is_pinned(cache):
+    """A transaction on a node without a queue then needs no further call."""
+    entry = Entry(version(1), b"value")
+    await cache.reserve([ReserveRequest(key, "lease", False, LONG_TTL_MS) for key in ("stored", "queued")])
+    await cache.install(
+        [InstallRequest(key, entry, "lease", LONG_TTL_MS, key == "queued") for key in ("stored", "queued")]
+    )
+
+    stored, queued = await cache.reserve(
+        [ReserveRequest(key, "next", False, LONG_TTL_MS) for key in ("stored", "queued")]
+    )
+    assert stored.version == queued.version == entry.version
+    assert stored.is_unpinned
+    assert not queued.is_unpinned

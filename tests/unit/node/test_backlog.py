@@ -286,6 +286,19 @@ async def test_a_read_from_the_store_costs_one_call_to_the_cache():
     assert cluster.cache.faults.calls + cluster.store.faults.calls == {"pinned": 1, "get": 1}
 
 
+async def test_a_node_without_a_queue_asks_for_pins_only_if_its_reservation_may_have_met_one():
+    """Another node has a queue."""
+    cluster = FakeCluster()
+    with_queue = cluster.service
+    cluster.with_queue = False
+    service = cluster.node()
+
+    assert await increment(service) == b"0"
+    assert cluster.cache.faults.calls["pinned"] == 0
+    await accept_a_write(with_queue)
+    assert await increment(service) == b"111"
+
+
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("delimiters", [(), ("/",)])
 async def test_a_page_stores_a_bounded_part_of_a_long_backlog(reverse, delimiters):
@@ -381,8 +394,8 @@ async def test_a_blind_write_with_a_history_does_not_wait_for_the_workers(is_los
     assert await write_status(service.put("a/1", b"22")) == "stored"
     assert asyncio.get_running_loop().time() == started_at
 
-    cluster.cache.gap = ""
-    assert len(await service.batch.versions.list("a/1")) == (1 if is_lost else 2)
+    async with cluster.run_worker():
+        assert len(await service.batch.versions.list("a/1")) == (1 if is_lost else 2)
 
 
 class TestWithoutACache:
