@@ -175,6 +175,8 @@ class BrokerLink(QueueLink):
         super().__init__(name, broker.queue, broker.network)
         self.broker = broker
         self.is_lost = False
+        # A crash ends the consumers in the order of a set. If each drew a random number, a seed would not replay.
+        self._hold_s = broker.network.rng.choice([0, 0.5, 1, 1]) * _MAX_HOLD_S
         self.process_id = f"{name} {next(broker.numbers)}"
         session: Any = _Session(self)
         self._counter = counts.QueueCounter(_SETTINGS, session, session, session, silence.SilentConsumers())
@@ -210,6 +212,6 @@ class BrokerLink(QueueLink):
             yield subscription
         finally:
             if self.is_lost:
-                loop.call_later(self.network.rng.uniform(0, _MAX_HOLD_S), take_messages_back)
+                loop.call_later(self._hold_s, take_messages_back)
             else:
                 take_messages_back()

@@ -351,6 +351,11 @@ class SimulatedCluster:
     async def _lose_machine(self, fault: str, duration_s: float) -> None:
         """Lose the queue's leader or a worker, mostly together with the cache. The worker's machine may stay away."""
         assert self.broker is not None
+        for _ in range(500 * (fault == "lost worker")):
+            if self._find_busy_workers():
+                break
+            await asyncio.sleep(0.001)  # virtual time; a worker that holds nothing is a harmless loss
+
         if self.rng.random() < 0.8:
             await self._damage_cache("cache loss")
 
@@ -360,7 +365,7 @@ class SimulatedCluster:
             self.broker.has_leader.clear()
             await asyncio.sleep(duration_s)
             self.broker.has_leader.set()
-        elif workers := self.running("worker"):
+        elif workers := self._find_busy_workers() or self.running("worker"):
             worker = self.rng.choice(workers)
             self.run.events.append((self.now(), fault, worker.name))
             self.run.counts["lost workers"] += 1
@@ -370,6 +375,11 @@ class SimulatedCluster:
             if self.rng.random() < 0.5:
                 self.broker.lost_consumers.clear()
             await self.start(worker.name).ready.wait()
+
+    def _find_busy_workers(self) -> list[Any]:
+        """Return the workers that hold writes."""
+        busy = [each.link for each in self.broker.subscriptions if each.channel == "writes" and each.reply().oldest_ms]
+        return [worker for worker in self.running("worker") if worker.links["queue"] in busy]
 
     def set_rates(self) -> None:
         faults = self.run.faults

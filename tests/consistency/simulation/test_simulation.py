@@ -168,7 +168,7 @@ def test_with_zeros_as_an_answer(monkeypatch: pytest.MonkeyPatch, operation: str
 def test_without_a_timeout_for_silent_workers(monkeypatch: pytest.MonkeyPatch, is_lost: bool, message: str) -> None:
     """The run fails if the RabbitMQ plugin gives up a silent worker at once, or never."""
     monkeypatch.setattr(SilentConsumers, "are_lost", lambda self, silent, *arguments: is_lost or not silent)
-    assert_checker_fails(monkeypatch, ["backlog", "lost worker"], ["accepted", "listing"], (message,))
+    assert_checker_fails(monkeypatch, ["lost worker"], ["accepted", *["no-cache"] * 4], (message,))
 
 
 @pytest.mark.slow
