@@ -139,7 +139,8 @@ def queue_stats(connection: Connection, as_json: AsJson = False) -> None:
     """Show the messages in the queue, the workers, the dead letters and the lag.
 
     The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5
-    seconds, the exit code is 1: no worker is running, or the store is down. The token needs the scope admin.
+    seconds, the exit code is 1: no worker is running, or the store or the queue is down. UNACKED is unknown while a
+    worker does not reply, and CONSUMERS then still counts that worker. The token needs the scope admin.
     """
     lag_s = None
     failure = ""

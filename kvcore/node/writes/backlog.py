@@ -167,8 +167,10 @@ class Backlog:
             async with asyncio.timeout(self._wait_s):
                 await self._drain.wait()
         except TimeoutError:
-            message = f"{reason}: the workers have not stored them within {self._wait_s:g} s, see `kvctl status`"
-            raise UnavailableError(message, outcome="not-applied") from None
+            message = f"{reason}: the workers have not stored them within {self._wait_s:g} s"
+            if self._drain.has_silent_worker:
+                message += " (a worker does not reply; if it is lost, this ends when the queue takes its writes back)"
+            raise UnavailableError(f"{message}, see `kvctl status`", outcome="not-applied") from None
         except UnavailableError as error:
             message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
             raise UnavailableError(message, outcome="not-applied") from error

@@ -9,6 +9,7 @@ import pytest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import ABSENT, Get, Patch, Write
+from kvcore.backends.queue import QueueStats
 from kvcore.config.settings import CacheSettings, HistorySettings
 from kvcore.errors import UnavailableError, unwrap
 from kvcore.model import Entry, Mutation
@@ -210,6 +211,16 @@ async def test_waits_for_a_worker_that_holds_a_write_while_another_is_idle():
         async with cluster.run_worker():
             with pytest.raises(UnavailableError, match="the workers have not stored"):
                 await increment(cluster.service)
+
+
+async def test_the_error_names_a_worker_that_does_not_reply():
+    """The queue looks empty then, so nothing else would explain the wait."""
+    cluster = FakeCluster()
+    cluster.cache.gap = "new"
+    stats = QueueStats(waiting={"writes": 0}, consumers={"writes": 1}, oldest_unacked_ms=0)
+    cluster.queue.stats = AsyncMock(return_value=stats)
+    with pytest.raises(UnavailableError, match="a worker does not reply"):
+        await increment(cluster.node())
 
 
 async def test_a_backlog_that_never_ends_delays_a_request_only_by_its_lag():
