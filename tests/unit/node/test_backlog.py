@@ -396,6 +396,7 @@ async def test_a_blind_write_with_a_history_does_not_wait_for_the_workers(is_los
     """It records the write that a node without that history has queued, if the cache still has it."""
     cluster = FakeCluster()
     await cluster.service.put("a/1", b"1")
+    await asyncio.sleep(0.01)  # virtual time: without the cache, only the clocks order the two writes
     if is_lost:
         cluster.cache.slots.clear()
     cluster.settings = make_settings(history=HistorySettings(prefixes=("a/",)))
