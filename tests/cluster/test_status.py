@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, Final
 
 import httpx
@@ -161,7 +161,13 @@ class Witness:
         with ThreadPoolExecutor(len(urls) * (len(REQUESTS) + 4)) as pool:
             healths = {url: pool.submit(_get, f"{url}/health") for url in urls}
             views = {url: pool.submit(_get, f"{url}/admin/cluster") for url in urls}
-            sent = {url: {name: pool.submit(send, url, name) for name in REQUESTS} for url in urls}
+            # A deletion by prefix raises the cache floor, so an overlapping write needs the store, which may be down.
+            writes = {url: pool.submit(send, url, "plain write") for url in urls}
+            wait(writes.values())
+            sent = {
+                url: {name: writes[url] if name == "plain write" else pool.submit(send, url, name) for name in REQUESTS}
+                for url in urls
+            }
             are_slow = pool.map(_reads_slowly, urls)
             ready = [url for url in urls if _get(f"{url}/health/ready").is_success]
         results = {url: {name: each.result() for name, each in sent[url].items()} for url in urls}
