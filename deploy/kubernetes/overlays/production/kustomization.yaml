@@ -21,4 +21,4 @@ secretGenerator:
   - name: kvcore-backup
     files: [secrets/backup-token]
 images:
-  - {name: kvcore, newName: registry.example.com/kvcore, newTag: 0.6.0}
+  - {name: kvcore, newName: registry.example.com/kvcore, newTag: 0.7.0}
