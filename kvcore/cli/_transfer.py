@@ -63,6 +63,13 @@ def export(
         bool,
         typer.Option("--resume", help="Continue an interrupted export of this store to this file, if there is one."),
     ] = False,
+    no_snapshot: Annotated[
+        bool,
+        typer.Option(
+            "--no-snapshot",
+            help="Export each key as it is when it is listed. Use this if the store changes too fast for a snapshot.",
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a snapshot of keys and their values as JSON lines, which `kvctl import` can read.
@@ -95,7 +102,7 @@ def export(
 
     with connection.open() as client:
         first_page = client.page(prefix, limit=1)  # fails early if the URL is wrong
-        has_feed = _check_feed(client, prefix)
+        is_snapshot = not no_snapshot and _check_feed(client, prefix)
 
     if not first_page.items and first_page.cursor is None:
         if may_mean_file:
@@ -112,10 +119,12 @@ def export(
             update_progress(current.keys)
 
         if output is None:
-            summary = export_keys(client, prefix, write_json_lines, on_progress, has_feed=has_feed)
+            summary = export_keys(client, prefix, write_json_lines, on_progress, is_snapshot=is_snapshot)
         else:
             store = _fetch_store_address(connection)
-            summary = export_file(client, prefix, output, on_progress, store=store, resume=resume, has_feed=has_feed)
+            summary = export_file(
+                client, prefix, output, on_progress, store=store, resume=resume, is_snapshot=is_snapshot
+            )
 
     if uses_stdout:
         print_message(_format_export_summary(summary))

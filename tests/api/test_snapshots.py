@@ -194,6 +194,7 @@ def test_a_gap_in_the_log_fails_the_snapshot(embedded: NodeProcess, key: str, tm
     for result in results:
         assert (result.exit_code, result.stdout) == (1, "")
         assert "failed over" in result.stderr
+        assert "--no-snapshot" in result.stderr
     assert {path: path.read_text() for path in tmp_path.iterdir()} == {file: "old"}
 
 
@@ -213,6 +214,24 @@ def test_a_snapshot_that_cannot_catch_up_fails(embedded: NodeProcess, key: str) 
         pytest.raises(UnavailableError, match="faster than this client can follow"),
     ):
         client.snapshot(key)
+
+
+def test_an_export_can_do_without_a_snapshot(embedded: NodeProcess, key: str, tmp_path: Path) -> None:
+    """So no rate of writes can prevent a backup. Such an export never asks the feed."""
+    paths = set()
+
+    def record(request: httpx.Request, forward: Forward) -> httpx.Response:
+        paths.add(request.url.path)
+        return forward()
+
+    file = tmp_path / "keys.jsonl"
+    with intercepting_proxy(embedded.url, record) as url, Client(url) as client:
+        client.put(key, 1)
+        result = kvctl("export", key, "--url", url, "--no-snapshot", "--output", file, "--json")
+
+    assert json.loads(result.stdout)["summary"]["snapshot"] is False
+    assert parse(file.read_bytes()) == [(key, 1)]
+    assert "/changes" not in paths
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from kvcore.cli.transfer.entries import encode_line
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.client import Change, Client, ListedKey, Page, Value
 from kvcore.client._snapshot import Moment
-from kvcore.errors import KeyTooLongError, UnreadableValueError
+from kvcore.errors import CursorExpiredError, KeyTooLongError, UnavailableError, UnreadableValueError
 
 _PAGE_KEYS: Final = 1000
 _FOLLOW_INTERVAL_S: Final = 2.0
@@ -84,7 +84,10 @@ class ExportReader:
 
         behind_s = max(time.time() - progress.caught_up_at, 0)
         catch_up = self._client._catch_up  # noqa: SLF001 - the loop of `Client.snapshot` is not public
-        self._moment = catch_up(progress.prefix, progress.feed_cursor, self._add_changes, behind_s)
+        try:
+            self._moment = catch_up(progress.prefix, progress.feed_cursor, self._add_changes, behind_s)
+        except (CursorExpiredError, UnavailableError) as error:
+            raise error.with_message(f"{error}. If the keys may be from different moments, use --no-snapshot") from None
         progress.feed_cursor = self._moment.cursor
         progress.caught_up_at = time.time()
 

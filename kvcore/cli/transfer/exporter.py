@@ -32,12 +32,12 @@ def export(
     write: Callable[[bytes], object],
     on_progress: ProgressCallback,
     *,
-    has_feed: bool = True,
+    is_snapshot: bool = True,
 ) -> ExportSummary:
     """Export the keys that begin with a prefix. `write` is called with whole lines, once the snapshot is complete.
 
-    A key whose value the node cannot read is left out, named on stderr, and counted in the summary. Without `has_feed`,
-    the export is a plain listing.
+    A key whose value the node cannot read is left out, named on stderr, and counted in the summary. Without
+    `is_snapshot`, the export is a plain listing.
 
     Raises:
         KvcoreError: the node is unavailable or refuses the request, or the export cannot be a snapshot.
@@ -49,7 +49,7 @@ def export(
     def read_chunks() -> Iterator[bytes]:  # a generator, so that an error of `write` is not blamed on TMPDIR
         with _translate_temporary_errors(), SpooledTemporaryFile(_MEMORY_BYTES) as listing:
             reader = ExportReader(client, progress, changed_keys)
-            if has_feed:
+            if is_snapshot:
                 reader.begin_snapshot()
             reader.read(lambda data: listing.write(zstd.compress(data, level=1)), on_progress)
 
@@ -72,7 +72,7 @@ def export_file(
     *,
     store: StoreAddress,
     resume: bool = False,
-    has_feed: bool = True,
+    is_snapshot: bool = True,
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
@@ -90,16 +90,16 @@ def export_file(
     if not can_replace(path):
         if resume:
             raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
-        return _export_in_place(client, prefix, path, on_progress, has_feed=has_feed)
+        return _export_in_place(client, prefix, path, on_progress, is_snapshot=is_snapshot)
 
     started_at = time.monotonic()
     target = path.resolve()
     part = _PartialExport(target, path.suffix)
 
     with translate_write_errors(part.listing_path), _lock(path, Path(f"{target}.part.lock")), closing(part):
-        progress = part.resume(client, prefix, store, has_feed=has_feed) if resume else None
+        progress = part.resume(client, prefix, store, is_snapshot=is_snapshot) if resume else None
         if progress is None:
-            progress = part.begin(client, prefix, store, has_feed=has_feed)
+            progress = part.begin(client, prefix, store, is_snapshot=is_snapshot)
         finished_path = part.complete(client, progress, on_progress)
 
         summary = progress.summary
@@ -117,7 +117,7 @@ def export_file(
 
 
 def _export_in_place(
-    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, has_feed: bool
+    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, is_snapshot: bool
 ) -> ExportSummary:
     """Export into a pipe, a device, or a file in a read-only folder. A file keeps its content until the end."""
     if _has_content(path) and next(client.keys(prefix), None) is None:
@@ -131,7 +131,7 @@ def _export_in_place(
     is_file = path.is_file()
     lock = _lock(path, path) if is_file else nullcontext()
     with translate_write_errors(path), lock, open_output(path, "r+b" if is_file else "wb") as output:
-        return export(client, prefix, write, on_progress, has_feed=has_feed)
+        return export(client, prefix, write, on_progress, is_snapshot=is_snapshot)
 
 
 class _PartialExport:
@@ -145,25 +145,25 @@ class _PartialExport:
         self._suffix = suffix
         self._changed_keys = ChangedKeys(self._changes_path)
 
-    def begin(self, client: Client, prefix: str, store: StoreAddress, *, has_feed: bool) -> Progress:
+    def begin(self, client: Client, prefix: str, store: StoreAddress, *, is_snapshot: bool) -> Progress:
         """Remove the files of an earlier export, and return the progress of a new export."""
         self.remove()
         progress = Progress(prefix, store)
-        if has_feed:
+        if is_snapshot:
             ExportReader(client, progress, self._changed_keys).begin_snapshot()
         self.listing_path.touch(mode=0o600)
         return progress
 
-    def resume(self, client: Client, prefix: str, store: StoreAddress, *, has_feed: bool) -> Progress | None:
+    def resume(self, client: Client, prefix: str, store: StoreAddress, *, is_snapshot: bool) -> Progress | None:
         """Return the progress of an interrupted export, or None if the export must start again."""
         if not self._progress_path.exists():
             return None
 
         progress = self._load_progress(prefix)
         store.check_same(progress.store, self._progress_path)
-        began_with_feed = progress.feed_cursor is not None
-        if began_with_feed != has_feed:
-            print_message("starting again, because the interrupted export cannot become a snapshot")
+        was_snapshot = progress.feed_cursor is not None
+        if was_snapshot != is_snapshot:
+            print_message("starting again, because a snapshot and a plain listing cannot continue each other")
             return None
 
         try:
