@@ -26,7 +26,7 @@ from kvcore.backends.changelog import HighWatermarks
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, outcome_not_applied, unwrap
+from kvcore.errors import DamagedStoreError, KvcoreError, outcome_not_applied, unwrap
 from kvcore.model import Entry
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.changes.pages import ChangeEvent, KeyBacklog, PageReader, PageRequest, SharedPage, drop_covered
@@ -257,6 +257,10 @@ class Feed:
         try:
             pages = await self._pages.read_in_snapshot([group.request for group in groups])
         except KvcoreError as error:
+            if isinstance(error, DamagedStoreError) and len(groups) > 1:  # the other groups may need no damaged key
+                for group in groups:
+                    await self._serve_near([group], backlog)
+                return
             pages = [error] * len(groups)
 
         for group, page in zip(groups, pages, strict=True):

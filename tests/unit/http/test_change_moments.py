@@ -9,10 +9,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from kvcore.errors import DamagedStoreError
 from kvcore.model import Entry, Mutation
-from kvcore.node.changes.log import ReadLimits
+from kvcore.node.changes.log import Position, ReadLimits
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import now_ms
+from kvcore_store_memory.store import MemoryStore
 from tests.unit.http.test_changes import RECENT, FeedHarness, PartitionedStore
 from tests.unit.http.test_changes import harness as harness  # a fixture
 
@@ -92,6 +94,29 @@ async def test_a_listing_during_which_a_key_changes_is_no_moment(
     monkeypatch.setattr(harness.store, "scan", scan_and_write)
     copies = list_copies(await read_pages(harness, "beginning", 2, prefix="watched/"))
     assert copies == [{"watched/old": 2, "watched/new": 2}]
+
+
+async def test_a_damaged_key_fails_only_the_watchers_that_need_it(
+    harness: FeedHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The two watchers have different cursors, but would share a snapshot."""
+    get = MemoryStore.get
+
+    async def fail_on_damage(store, keys):
+        if "damaged/key" in keys:
+            raise DamagedStoreError("a page is damaged")
+        return await get(store, keys)
+
+    cursors = {}
+    for prefix in ("damaged/", "intact/"):
+        cursors[prefix] = await harness.current_cursor()
+        await harness.write(f"{prefix}key")
+    monkeypatch.setattr(MemoryStore, "get", fail_on_damage)
+
+    reads = (harness.node.feed.read(Position.parse(cursor), prefix) for prefix, cursor in cursors.items())
+    damaged, intact = await asyncio.gather(*reads, return_exceptions=True)
+    assert isinstance(damaged, DamagedStoreError)
+    assert [change.key for change in intact.changes] == ["intact/key"]
 
 
 @pytest.mark.parametrize("inherits_default", [True, False])
