@@ -11,6 +11,7 @@ bits.
 
 import logging
 import os
+import time
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -33,6 +34,8 @@ from kvcore.plugin import (
     Transaction,
     UnreadableEntry,
     UnreadableValueError,
+    version_ms,
+    version_stamp,
 )
 from kvcore_store_encryption.settings import (
     FORMAT,
@@ -67,6 +70,7 @@ class EncryptedStore(StoreWrapper):
         self._secret = settings.keys
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
+        self._loaded_at_ms = time.time_ns() // 1_000_000
         self._accepted_ids = list(self._keys)
         self._secret.check_changes(self._check_new_keys)
         self._log_keys()
@@ -114,14 +118,17 @@ class EncryptedStore(StoreWrapper):
     def decode_entry(self, key: str, stored: Entry) -> Entry:
         """Report a value as damaged if it is lost for good, so that it blocks no write, deletion or erasure.
 
-        A value whose encryption key is missing counts as lost only if the operator has said so. Otherwise one node with
-        an outdated file would discard versions and deleted values that the other nodes can read.
+        A value whose encryption key is missing counts as lost only if the operator has said so, and only if it is
+        older than that list of keys. Otherwise a node with an outdated file would discard versions and deleted values
+        that the other nodes have just written.
         """
         entry = super().decode_entry(key, stored)
         if not isinstance(entry, UnreadableEntry) or not self.match_label(stored.media_type):
             return entry
 
-        is_lost = entry.reason == _DAMAGED or _gives_up_missing_keys(self._load_keys())
+        is_given_up = _gives_up_missing_keys(self._load_keys())
+        is_older = version_ms(version_stamp(stored.version)) <= self._loaded_at_ms
+        is_lost = entry.reason == _DAMAGED or (is_given_up and is_older)
         return replace(entry, is_damaged=True) if is_lost else entry
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -182,7 +189,8 @@ class EncryptedStore(StoreWrapper):
         if self._accepted_ids[0] != PLAINTEXT:  # new values are encrypted, so that word alone must not be enough
             in_use.discard(PLAINTEXT)
 
-        if not _gives_up_missing_keys(key_ids) and in_use.isdisjoint(key_ids):
+        replaces_lost_key = PLAINTEXT in key_ids and len(key_ids) > 1
+        if not replaces_lost_key and in_use.isdisjoint(key_ids):
             raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
         self._accepted_ids = key_ids
 
@@ -192,6 +200,7 @@ class EncryptedStore(StoreWrapper):
         if text != self._text:
             self._text = text
             self._keys = parse_keys(text)
+            self._loaded_at_ms = time.time_ns() // 1_000_000
             self._log_keys()
         return self._keys
 
@@ -202,8 +211,8 @@ class EncryptedStore(StoreWrapper):
 
 
 def _gives_up_missing_keys(key_ids: Collection[str]) -> bool:
-    """Return True for a key together with `plaintext`, which is how an operator goes on after a key was lost."""
-    return PLAINTEXT in key_ids and len(key_ids) > 1
+    """Return True for a key with `plaintext` after it, which is how an operator goes on after a key was lost."""
+    return PLAINTEXT in list(key_ids)[1:]
 
 
 def _describe_removal(key: str) -> str:

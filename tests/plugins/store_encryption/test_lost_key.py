@@ -6,10 +6,16 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore_store_encryption.settings import parse_keys
+from kvcore.backends.wrapper import is_damaged
+from kvcore.model import Entry, Version, successor, version_at
+from kvcore.node.clock import now_ms
+from kvcore.system.secret import Secret
+from kvcore_store_encryption.settings import EncryptionSettings, parse_keys
+from kvcore_store_encryption.store import EncryptedStore
 from tests.plugins.store_sqlite.damage import serve_sqlite
 from tests.plugins.store_sqlite.test_layouts import erase
 from tests.support.encrypted_nodes import new_key
+from tests.support.fakes import FakeStore
 
 LOST, NEW = new_key(), new_key()
 (NEW_ID,) = parse_keys(NEW)
@@ -79,8 +85,26 @@ async def test_an_import_replaces_a_lost_value_of_the_same_version(tmp_path: Pat
         assert [(await client.get(f"/kv/{key}")).json() for key in versions] == ["old", "old"]
 
 
+async def test_a_process_with_an_outdated_file_gives_up_no_newer_value() -> None:
+    """Its file has `plaintext`, as while a store is being encrypted, but another process has got a further key."""
+
+    def wrap(keys: str) -> EncryptedStore:
+        return EncryptedStore(FakeStore(), EncryptionSettings(keys=Secret(keys)))
+
+    before_ms = now_ms()
+    outdated = wrap(f"{NEW} plaintext")
+    earlier, later = version_at(before_ms), version_at(now_ms() + 1)
+
+    def is_lost(version: Version) -> bool:
+        stored = wrap(f"{LOST} {NEW} plaintext").encode_entry("a", Entry(version, b"1"))
+        return is_damaged(outdated.decode_entry("a", stored))
+
+    assert [is_lost(earlier), is_lost(later), is_lost(successor(earlier, later))] == [True, False, False]
+
+
 @pytest.mark.slow
-async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path) -> None:
+@pytest.mark.parametrize("outdated", [NEW, f"plaintext {NEW}"], ids=["one key", "encryption off"])
+async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path, outdated: str) -> None:
     """Its undo does not pass over a later deletion that it cannot read, either."""
     async with serve(tmp_path, NEW) as client:
         await client.put("/kv/earlier/a", json="first")
@@ -91,7 +115,7 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
     async with serve(tmp_path, f"{NEW} {LOST}") as client:
         await client.put("/kv/newest", json="lets the node start")
 
-    async with serve(tmp_path, NEW) as client:
+    async with serve(tmp_path, outdated) as client:
         responses = [
             await client.put("/kv/h/put", json="new"),
             await client.delete("/keys", params={"prefix": "h/"}),
@@ -99,7 +123,7 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
         ]
         assert [response.json().get("type") for response in responses] == ["/problems/unreadable-value"] * 3
 
-    async with serve(tmp_path, f"{NEW} {LOST}") as client:
+    async with serve(tmp_path, f"{outdated} {LOST}") as client:
         assert (await client.get("/kv/h/put")).json() == "old"
 
 
