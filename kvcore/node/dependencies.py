@@ -179,6 +179,7 @@ class DependencyGuard:
         self._write = ungated.guarded("write_dependencies", _call, deadline_s=PAGE_DEADLINE_S)
         self._turn = asyncio.Lock()
         self._has_started = False
+        self._maybe_used: set[str] = set()  # given up here, but another process may still use them
         self._saved_states: Mapping[str, DependencyState] = {}
         self._is_failing = False
 
@@ -282,12 +283,12 @@ class DependencyGuard:
 
         A process deletes a row, or replaces one that it cannot decode, only once for each new state. Otherwise two
         processes that disagree would overwrite each other every second. If such a row comes back, it is deleted again
-        only when the reports show that its last user has stopped.
+        only when the reports show that its last user has stopped. That ends the handover: a process that begins to
+        use the dependency afterwards keeps its row, also while it restarts.
         """
         new = {name for name, state in states.items() if state != self._saved_states.get(name)}
         used = {name for name, state in states.items() if state == "used"}
-        has_reports = Capability.REPORTS in self._store.capabilities
-        given_up = {name for name in (states if has_reports else new) if states[name] == "given-up"}
+        given_up = {name for name in new | self._maybe_used if states[name] == "given-up"}
         if not (used or given_up):
             return {}
 
@@ -296,9 +297,11 @@ class DependencyGuard:
         to_write = (used - rows.keys()) | (used & new & unreadable)
 
         to_delete = given_up & new & rows.keys()
-        returned = (given_up - new) & rows.keys()
-        if returned:
-            to_delete |= await self._read(partial(_find_unused, self._store, returned))
+        if Capability.REPORTS in self._store.capabilities:
+            earlier = given_up - new
+            unused = await self._read(partial(_find_unused, self._store, earlier)) if earlier else set()
+            to_delete |= unused & rows.keys()
+            self._maybe_used = given_up - (unused - rows.keys())
         return dict.fromkeys(to_write, True) | dict.fromkeys(to_delete, False)
 
 

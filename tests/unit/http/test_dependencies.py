@@ -206,6 +206,18 @@ async def test_a_store_forgets_what_was_given_up_after_its_last_user(
     assert await start({}) == ""
 
 
+async def test_a_restart_beside_an_open_node_does_not_disarm_the_store(
+    tokens: dict[str, str], reports: ReportKeeper
+) -> None:
+    """That node has given the tokens up before the guarded node began to use them."""
+    async with serve({"auth.mode": "none"}):
+        await asyncio.sleep(20)
+        async with serve(tokens):
+            await asyncio.sleep(20)
+        await asyncio.sleep(5)
+        assert "auth.file" in await start({})
+
+
 def report_as_running(build: Callable[..., Report], _: str, *arguments: Any, **options: Any) -> Report:
     """Return a report that never says "stopped"."""
     return build("healthy", *arguments, **options)
