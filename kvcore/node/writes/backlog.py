@@ -102,7 +102,8 @@ class Backlog:
     ) -> None:
         """Store all accepted writes in these ranges.
 
-        For `inline`, see `Batcher.stream`. With `pinned_only`, leave out the writes that the cache may have lost.
+        For `inline`, see `Batcher.stream`. With `pinned_only`, the caller has seen pins: leave out the writes that the
+        cache may have lost, and fail if the cache does not respond.
         """
         while ranges:
             last_keys = await self._store_pages(ranges[:_MAX_RANGES], inline=inline, pinned_only=pinned_only)
@@ -128,8 +129,8 @@ class Backlog:
             async for chunk in chunks:
                 writes: list[Mutation] = []
                 for key_range, page in chunk:
-                    if isinstance(page, BatcherFullError):
-                        raise page
+                    if isinstance(page, BatcherFullError) or (pinned_only and isinstance(page, UnavailableError)):
+                        raise page.with_outcome("not-applied")
                     if drain is not None and (isinstance(page, KvcoreError) or page.gap):
                         await self.wait_for_workers()
                         return {}

@@ -297,6 +297,18 @@ async def test_a_read_from_the_store_costs_one_call_to_the_cache():
     assert cluster.cache.faults.calls + cluster.store.faults.calls == {"pinned": 1, "get": 1}
 
 
+async def test_a_node_without_a_queue_does_not_commit_over_a_pin_that_it_cannot_read(monkeypatch):
+    """The reservation has shown the pin, and then the cache fails."""
+    cluster = FakeCluster()
+    cluster.store.capabilities |= {Capability.SHARED}
+    await accept_a_write(cluster.service)
+    monkeypatch.setattr(cluster.cache, "pinned", AsyncMock(side_effect=UnavailableError("the cache is down")))
+
+    with pytest.raises(UnavailableError, match="the cache is down") as caught:
+        await increment(cluster.node_without_queue())
+    assert caught.value.outcome == "not-applied"
+
+
 async def test_a_node_without_a_queue_asks_for_pins_only_if_its_reservation_may_have_met_one():
     """Another node has a queue."""
     cluster = FakeCluster()
@@ -445,6 +457,17 @@ class TestWithoutACache:
             await increment(service)
         async with cluster.run_worker():
             assert await increment(service) == b"111"
+
+    async def test_plain_reads_go_on_if_the_queue_fails_before_it_is_drained(self, cluster):
+        """Nothing else would end their wait."""
+        await cluster.queue.publish("writes", [Mutation("a/1", Entry(version(1), b"111"))])
+        service = cluster.node(cache=NoCache())
+        await service.put("b", b"1")
+        async with running_backlog(service):
+            await asyncio.sleep(1)
+            cluster.fail(queue="before")
+            await asyncio.sleep(20)
+            assert (await service.get("b")).entry.value == b"1"
 
     async def test_a_plain_read_sees_the_writes_of_an_earlier_process(self, cluster):
         """No cache shows them, so it waits for the workers too."""
