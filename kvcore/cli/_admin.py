@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -367,7 +368,10 @@ def _all_ids(client: Client) -> Iterator[Sequence[str]]:
     usually means that there are no others. But after a worker's crash, the queue can have a whole page twice. So such a
     page ends the loop only once as many letters were yielded as the queue had at first.
     """
-    remaining = client.admin.queue().dead_letters or 0
+    remaining = 0
+    with suppress(UnavailableError):  # the dead letters can be reached while another queue has no leader
+        remaining = client.admin.queue().dead_letters or 0
+
     # A refused write costs several calls to the store, so a full page would time out if the store is far away.
     page_size = PageSize(start=50, minimum=10, maximum=_MAX_DEAD_LETTERS, target_s=10, max_latency_s=20)
     seen: set[tuple[str, str]] = set()

@@ -77,6 +77,20 @@ def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
     assert len(node.requests) == 6
 
 
+def test_all_dead_letters_are_settled_without_the_counts_of_the_queue(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Those counts are missing while the queue of the writes has no leader."""
+    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 1e9)  # no retries
+    node.respond_with(
+        problem(503, "unavailable", outcome="not-applied"),
+        data_response([LETTER]),
+        data_response({"replayed": 1}),
+        data_response([]),
+    )
+    assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 1\n"
+
+
 def test_a_page_of_duplicates_hides_no_dead_letters(node: FakeNode) -> None:
     """After a worker's crash, the queue can have letters twice. They count once."""
     responses = [data_response(QUEUE | {"dead_letters": 3})]
