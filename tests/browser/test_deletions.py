@@ -6,7 +6,7 @@ import re
 
 import httpx
 import pytest
-from playwright.sync_api import Locator, expect
+from playwright.sync_api import Locator, Route, expect
 
 from kvcore.client import Client
 from kvcore.wire.history import DAMAGED_RECORD
@@ -74,6 +74,27 @@ def test_the_open_list_follows_the_deletions(
     client.delete_prefix(f"{key}/b/")
     expect(get_row(console, f"{key}/b/").get_by_text("in 23 hours")).to_be_visible()
     expect(undo).to_be_focused()
+
+
+@pytest.mark.slow
+def test_a_list_of_many_pages_is_polled_less_often(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """A token that may see few deletions gets many empty pages, and each counts against its rate limit."""
+    page_count, cursors = 40, []
+
+    def respond(route: Route) -> None:
+        cursors.append(int(httpx.URL(route.request.url).params.get("cursor", 0)))
+        cursor = str(cursors[-1] + 1) if cursors[-1] + 1 < page_count else None
+        route.fulfill(json={"data": [], "cursor": cursor, "enabled": True})
+
+    console = open_console(node.url, polls_fast=True)
+    console.page.route("**/deletions?*", respond)
+    console.open("deletions")
+    expect(console.page.get_by_text("There are no recent deletions.")).to_be_visible()
+
+    listings = cursors.count(0)
+    for _ in range(8):
+        console.page.wait_for_event("response", lambda response: response.url.endswith("/health"))
+    assert cursors.count(0) == listings
 
 
 @pytest.mark.slow

@@ -38,6 +38,8 @@ let loadSequence = 0;
 let rows = new Map();
 /** The alert says that the list cannot be read. */
 let hasFailed = false;
+/** A list of many pages is read less often, so that polling costs about one request in each interval. */
+let pollsToSkip = 0;
 
 /** Connect the buttons, and keep the list current while it is shown. */
 export function startDeletions() {
@@ -53,7 +55,8 @@ export function startDeletions() {
     if (!byId("view-deletions").hidden) void listDeletions();
   });
   startPolling(async () => {
-    if (!byId("view-deletions").hidden) await load(true);
+    if (pollsToSkip > 0) pollsToSkip -= 1;
+    else if (!byId("view-deletions").hidden) await load(true);
     return !hasFailed;
   }, INTERVAL_MS);
 }
@@ -110,7 +113,8 @@ async function readDeletions(isBackground) {
   const deletions = [];
   const query = new URLSearchParams({ limit: String(PAGE_SIZE) });
   // A page can be empty although more follow, because it leaves out the prefixes that the token may not read.
-  for (;;) {
+  for (let pageIndex = 0; ; pageIndex += 1) {
+    pollsToSkip = Math.max(pollsToSkip, pageIndex);
     const { data, cursor, enabled } = await requestJson(`/deletions?${query}`, { scope: "read", isBackground });
     deletions.push(...data);
     if (cursor === null || deletions.length >= limit) return { deletions, hasMore: cursor !== null, isEnabled: enabled };
