@@ -119,17 +119,25 @@ def test_random_requests_do_no_harm(tmp_path: Path) -> None:
     """No request gets 500, every connection ends, and afterwards the node is as it was before."""
     rng = random.Random(SEED)
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")} | TIMEOUTS
-    with running_node(settings) as node, make_client(node) as client:
+    with running_node(settings) as node:
+
+        def read_metric(name: str) -> float:
+            # On a reused connection, the previous page of metrics can count as unread for another second.
+            with make_client(node) as client:
+                return metric(client, f"kvcore_http_{name}")
+
         lines = len(node.lines)
-        baseline_bytes = metric(client, "kvcore_http_buffered_bytes")  # the request that reads it
+        baseline_bytes = read_metric("buffered_bytes")  # the request that reads it
         counts = asyncio.run(fuzz(node.port, rng, REQUESTS // 4))
         before = resident_bytes(node)
         counts += asyncio.run(fuzz(node.port, rng, REQUESTS - REQUESTS // 4))
         print(f"seed {SEED}: {REQUESTS} requests; responses {dict(sorted(counts.items()))}")
         assert {200, 400, 404, 412} <= set(counts)
         assert resident_bytes(node) - before < MAX_GROWTH_BYTES
-        assert put(client, "after", 1).status_code == 200
-        wait_until(lambda: metric(client, "kvcore_http_connections") == 1, timeout_s=60, what="all connections end")
-        assert metric(client, "kvcore_http_buffered_bytes") == baseline_bytes
-        assert metric(client, "kvcore_http_requests_in_progress") == 1
+        with make_client(node) as client:
+            assert put(client, "after", 1).status_code == 200
+
+        wait_until(lambda: read_metric("connections") == 1, timeout_s=60, what="all connections end")
+        assert read_metric("buffered_bytes") == baseline_bytes
+        assert read_metric("requests_in_progress") == 1
         assert node.lines[lines:] == []
