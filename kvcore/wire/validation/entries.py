@@ -92,12 +92,9 @@ class EntryValidator:
         """Return the keys that `check_key` refuses, with their errors."""
         # Test all keys at once, which is faster. Keys in ASCII are valid unless one has a NUL, is empty or is too long.
         text = "".join(keys)
-        if (
-            text.isascii()
-            and "\0" not in text
-            and all(keys)
-            and max(map(len, keys), default=0) <= self.limits.max_key_bytes
-        ):
+        max_bytes = self.limits.max_key_bytes
+        are_short = len(text) <= max_bytes or max(map(len, keys)) <= max_bytes
+        if are_short and text.isascii() and "\0" not in text and all(keys):
             return {}
 
         errors: dict[str, RequestError] = {}

@@ -126,9 +126,7 @@ class Scheduler:
 
 class _Round:
     def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
-        self._start = scheduler.start
-        self._tasks = scheduler.tasks
-        self._postpone = scheduler.postpone
+        self._scheduler = scheduler
         self._storage = scheduler.storage
         self._grant = grant
         self._started_at = time.monotonic()
@@ -156,9 +154,9 @@ class _Round:
         while self._transactions:
             batches = self._transactions[:_MAX_SHARED_TRANSACTIONS]
             del self._transactions[:_MAX_SHARED_TRANSACTIONS]
-            self._start(partial(self._transact_together, batches), [batch.connection for batch in batches])
+            self._scheduler.start(partial(self._transact_together, batches), [batch.connection for batch in batches])
         if self._reads:
-            self._start(self._read_together, [batch.connection for batch in self._reads])
+            self._scheduler.start(self._read_together, [batch.connection for batch in self._reads])
         if self._runs:
             await self._get_together()
 
@@ -191,11 +189,11 @@ class _Round:
 
         def end(task: asyncio.Task[None]) -> None:
             if task.cancelled():  # perhaps before it began
-                self._tasks.discard(task)
+                self._scheduler.tasks.discard(task)
                 self._storage.gateway.count_traffic(self._grant, 1)
                 connection.proceed()
 
-        connection.task = self._start(work, [connection])
+        connection.task = self._scheduler.start(work, [connection])
         connection.task.add_done_callback(end)
 
     def _add_run(self, connection: Connection, names: list[bytes]) -> None:
@@ -251,12 +249,12 @@ class _Round:
             if connection.is_closing:
                 connection.proceed()
             elif is_cached and self._is_full:
-                self._start_alone(partial(self._postpone, connection), connection)
+                self._start_alone(partial(self._scheduler.postpone, connection), connection)
             else:
                 self._read_alone(connection)
 
         for address, count in served.items():
-            self._storage.gateway.count_request("read", self._grant, address, now - self._started_at, None, count=count)
+            self._storage.gateway.count_request("read", self._grant, address, now - self._started_at, None, count)
 
     def _read_alone(self, connection: Connection) -> None:
         """Serve the next reads of a connection in a task of its own, which may wait for the store or for memory."""
@@ -282,7 +280,7 @@ class _Round:
                     self._finish(batch.connection, replies)
                     continue
                 if self._is_full:
-                    self._start_alone(partial(self._postpone, batch.connection), batch.connection)
+                    self._start_alone(partial(self._scheduler.postpone, batch.connection), batch.connection)
                     continue
             self._start_batch(batch, partial(self._storage.read, batch.operations))
 
@@ -334,7 +332,7 @@ class _Round:
     async def _execute(self, connection: Connection) -> None:
         """Run the next command. If it begins a transaction, also run the commands up to `EXEC` that have arrived."""
         if connection.calls[0].runs_alone and self._is_full:  # its batch may have failed because of large replies
-            await self._postpone(connection)
+            await self._scheduler.postpone(connection)
             return
 
         replies = []
