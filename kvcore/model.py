@@ -36,6 +36,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Final, Literal, NewType, overload
+from zlib import crc32
 
 import msgspec
 
@@ -47,6 +48,7 @@ has one. A write that depends on what it replaces has two: see `successor`.
 """
 
 TIMESTAMP_DIGITS: Final = 24
+_TAG_DIGITS: Final = 8
 _MS_DIGITS: Final = slice(-TIMESTAMP_DIGITS, -12)
 """Where a version has the milliseconds of its last timestamp. The counter and the node tag take the last 12 digits."""
 
@@ -106,6 +108,25 @@ def successor(replaced: Version, stamp: Version) -> Version:
     "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying Consensus and Shared Registers" (NSDI 2020).
     """
     return Version(version_base(replaced) + stamp)
+
+
+def repeated_delete(missing: Version, stamp: Version) -> Version:
+    """Return the version of a delete that finds its key missing, with the version `missing`.
+
+    Like any unconditional write, it sorts at `stamp`, and so stops older writes that are still on their way. Its second
+    timestamp repeats the time of `stamp`, and has the `change_id` of `missing` in place of the node tag.
+    """
+    return Version(stamp + stamp[:-_TAG_DIGITS] + change_id(missing))
+
+
+def is_repeated_delete(version: Version) -> bool:
+    """Return True for a result of `repeated_delete`."""
+    return version[TIMESTAMP_DIGITS:-_TAG_DIGITS] == version[: TIMESTAMP_DIGITS - _TAG_DIGITS]
+
+
+def change_id(version: Version) -> str:
+    """Return a checksum of a version. It stays the same if a `Draft` deletes a key that is missing already."""
+    return version[-_TAG_DIGITS:] if is_repeated_delete(version) else f"{crc32(version.encode()):08x}"
 
 
 def just_above(version: Version) -> Version:

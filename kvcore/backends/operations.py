@@ -153,7 +153,7 @@ class Draft(Protocol):
         """Return the version of the last put or delete of a key, even if the key is deleted or has expired.
 
         The result is `ZERO` if the key was never written, or if the store has purged its tombstone. Like `exists`, this
-        leaves the writes of the key unconditional.
+        leaves the writes of the key unconditional. Deleting a missing key changes its version, but not its `change_id`.
         """
 
     def write(self, *writes: Write) -> None:

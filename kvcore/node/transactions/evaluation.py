@@ -31,7 +31,18 @@ from kvcore.errors import (
     WrongTypeError,
     without_frames,
 )
-from kvcore.model import JSON, ZERO, Entry, Limits, Mutation, Version, successor
+from kvcore.model import (
+    JSON,
+    ZERO,
+    Entry,
+    Limits,
+    Mutation,
+    Version,
+    is_repeated_delete,
+    repeated_delete,
+    successor,
+    version_base,
+)
 from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import list_name
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
@@ -351,7 +362,13 @@ class Evaluation:
             key = write.key
             check_write(write, self._validator, self._clock)
 
-            version = own_writes[key].version if key in own_writes else self._new_version(key, was_read=was_read)
+            if key in own_writes:
+                version = own_writes[key].version
+                if write.value is not None and is_repeated_delete(version):  # the key changes after all
+                    version = version_base(version)
+            else:
+                version = self._new_version(key, was_read=was_read, is_delete=write.value is None)
+
             entry = write.build_entry(version, self._now_ms)
             if self._checks is not None:
                 self._checks.check_all([ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)])
@@ -443,12 +460,13 @@ class Evaluation:
         own_writes[key] = entry
         return entry
 
-    def _new_version(self, key: str, *, was_read: bool) -> Version:
+    def _new_version(self, key: str, *, was_read: bool, is_delete: bool = False) -> Version:
         """Return the version of a write. `was_read` is True if the request depends on the state of the key.
 
         Suppose that a request reads version 4 while a delete with version 5 is on its way. With version 6, its write
         would undo a delete that it has never seen. So after a read, the new version is the successor of version 4: it
-        sorts directly after 4 and before 5, and the delete wins. A blind write simply gets a new timestamp.
+        sorts directly after 4 and before 5, and the delete wins. A blind write simply gets a new timestamp. With
+        `is_delete`, that of a missing key shows that nothing has changed: see `repeated_delete`.
 
         If the key does not exist, the new version must also be above the prefix fence and the purge horizon, because no
         write below them may create a key.
@@ -468,7 +486,8 @@ class Evaluation:
         stamp = self._clock.stamp(self._builder.now_ms)
 
         if not was_read:
-            return stamp
+            changes_nothing = is_delete and not is_live and cached == entry.version
+            return repeated_delete(entry.version, stamp) if changes_nothing else stamp
         replaced = entry.version if is_live else max(entry.version, lower_bound, self._clock.creation_floor())
         return successor(replaced, stamp)
 

@@ -160,7 +160,10 @@ def msetex(database: Database, count_word: bytes, *words: bytes) -> KeyOperation
         if b"KEEPTTL" in options:
             expiries |= {key: entry.expires_at_ms for key, entry in zip(writes, entries, strict=True) if entry}
 
-        draft.write(*(build_put(key, write, expiries[key], draft.now_ms) for key, write in writes.items()))
+        puts = [build_put(key, write, expiries[key], draft.now_ms) for key, write in writes.items()]
+        # Unlike `SET`, this command creates a key even if its expiry has passed, and `WATCH` notices that.
+        draft.write(*(writes[put.key] for put in puts if put.value is None))
+        draft.write(*puts)
         return 1
 
     return KeyOperation(list(writes), apply, is_blind=is_blind)

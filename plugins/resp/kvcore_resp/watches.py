@@ -2,15 +2,15 @@
 
 A key that exists is unchanged as long as it has the same version and has not expired. A missing key may be created and
 deleted again, so that it is missing both times. But the store keeps the version of its last delete, or of its expired
-value, and that version then differs. If a `WATCH` lasts so long that the store may have purged such a version,
-the key counts as changed.
+value, and the `change_id` of that version then differs. If a `WATCH` lasts so long that the store may have purged such
+a version, the key counts as changed.
 """
 
 from typing import TypeAlias
 
 import msgspec
 
-from kvcore.plugin import ZERO, Draft, Version, version_ms
+from kvcore.plugin import ZERO, Draft, Version, change_id, version_ms
 
 
 class Missing(msgspec.Struct, frozen=True, gc=False):
@@ -39,8 +39,8 @@ def has_changed(draft: Draft, key: str, watched: Watched) -> bool:
     if entry is not None:
         return True
 
-    version = draft.version(key)
-    if version != ZERO:
-        return version != watched.version
+    current_id = change_id(draft.version(key))
+    if current_id != change_id(ZERO):
+        return current_id != change_id(watched.version)
     # The time alone does not show a purge, because the horizon is in the future after a clock was set back.
     return draft.purge_horizon != watched.purge_horizon and version_ms(draft.purge_horizon) >= watched.at_ms

@@ -243,7 +243,10 @@ def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) 
         redis.pipeline(("EXPIRE", "a", 99), words, ("GET", "a"))
         version = store.entries["redis/0/a"].version
         assert (version == version_stamp(version)) == is_blind
-    assert store.entries["redis/0/b"].value is None
+    tombstone = store.entries["redis/0/b"]  # of a missing key
+    assert tombstone.value is None
+    assert tombstone.version > version
+    assert version_ms(tombstone.version) >= version_ms(version)  # so that the purge keeps it as long as any other
 
 
 @on_fake_store

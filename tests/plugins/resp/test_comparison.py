@@ -317,12 +317,13 @@ def test_pipelines_of_gets_reply_as_in_redis(
             assert shorten(node.pipeline(*commands)) == shorten(redis.pipeline(*commands)), commands
 
 
-BEFORE_WATCH = ["", "SET w 0", "SET w 0 | DEL w", "SET w 0 PX 1 | (expiry)"]
+BEFORE_WATCH = ["", "DEL w", "SET w 0", "SET w 0 | DEL w", "SET w 0 PX 1 | (expiry)"]
 AFTER_WATCH = [
     *("", "GET w", "SET other 1", "SET w 0", "SET w 1 NX", "SET w 1 XX", "DEL w", "GETDEL w", "FLUSHDB", "EXPIRE w 0"),
     *("SET w 1 | DEL w", "SET w 1 | DEL w | DEL w", "SET w 1 | FLUSHDB", "SET w 1 PX 1 | (expiry)", "SET w 1 EXAT 5"),
     *("INCR w | GETDEL w", "SET w 1 | RENAME w other", "MULTI | SET w 1 | DEL w | EXEC", "MSETEX 1 w 1 EXAT 5"),
-    "INCREX w EXAT 5",
+    *("INCREX w EXAT 5", "DEL w | DEL w", "MULTI | DEL w | SET w 1 | DEL w | EXEC", "DEL w | SET w 1 NX | GETDEL w"),
+    "MULTI | DEL w | SET w 1 PX 1 | EXEC | (expiry)",
 ]
 
 
@@ -360,9 +361,7 @@ def test_watch_notices_the_same_changes_as_redis(kvcore_config: dict[str, Any], 
                 results[before, after] = commits(watcher)
         return results
 
-    # Unlike Redis, kvcore writes a tombstone for a missing key, so that no late write can bring the key back.
-    expected = run_all(redis_port) | {(before, "DEL w"): False for before in BEFORE_WATCH}
-    assert run_all(kvcore_config["plugins"]["resp"]["port"]) == expected
+    assert run_all(kvcore_config["plugins"]["resp"]["port"]) == run_all(redis_port)
 
 
 @pytest.mark.parametrize("store", ["queued"])
