@@ -53,5 +53,10 @@ def test_the_focus_stays_in_a_dialog_and_in_the_list(console: Console, client: C
     expect(console.result).to_contain_text("Renamed")
 
     console.search("b")
-    console.page.get_by_role("link", name="Clear").press("Enter")
+    expect(console.page.locator("#search-status")).to_contain_text("1 key found")
+    with console.delay_requests("GET"):
+        with console.page.expect_request("**/keys?*"):
+            console.page.get_by_role("link", name="Clear").press("Enter")
+        # Anything may draw the tree again while it is still empty, such as a change from the feed.
+        console.page.locator("#show-values").dispatch_event("change")
     expect(console.item("b")).to_be_focused()

@@ -627,7 +627,8 @@ function renderHead() {
   byId("list-options").hidden = root.isEmpty;
   byId("flat").parentElement.hidden = search !== null;
   byId("browser").classList.toggle("flat", root.isFlat);
-  byId("search-bar").hidden = search === null;
+  // "Clear" stays while the list loads, so that its focus can go to a key.
+  if (search !== null || !isLoading()) byId("search-bar").hidden = search === null;
   search?.showProgress();
 }
 
@@ -676,10 +677,13 @@ function render() {
   byId("view-keys").classList.toggle("no-keys", root.isEmpty && search === null);
 }
 
+function isLoading() {
+  return !root.isListed && byId("list-alert").hidden && !isOutsidePrefixes(root.prefix);
+}
+
 function renderNote() {
   const note = byId("list-note");
-  const isLoading = !root.isListed && byId("list-alert").hidden && !isOutsidePrefixes(root.prefix);
-  setText(note, isLoading ? "Loading…" : "");
+  setText(note, isLoading() ? "Loading…" : "");
   if (!root.isEmpty || (search !== null && !search.isComplete)) return;
 
   const prefix = `“${formatKey(root.prefix)}”`;
