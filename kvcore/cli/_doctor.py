@@ -102,12 +102,14 @@ def doctor(
     summary = ""
     has_server_options = profile or config or overrides or store or cache or queue or is_worker
     if not url or has_server_options:
-        from kvcore.cli._refusals import add_refusals, check_machine
-        from kvcore.node.admin.doctor import examine
-
         with hold_records():
             tiers = {"store": store, "cache": cache, "queue": queue}
             resolved, plugins = load_settings(profile, config, overrides, tiers)
+
+            # Only now, because `load_settings` explains a missing server, whose libraries these modules need.
+            from kvcore.cli._refusals import add_refusals, check_machine
+            from kvcore.node.admin.doctor import examine
+
             with suppress(PluginError):  # `examine` reports the broken plugins
                 check_plugins(ctx, resolved, plugins)
             local_findings = check_machine(resolved, plugins, is_worker=is_worker, has_config_option=config is not None)

@@ -50,6 +50,8 @@ EXTRA_BY_SERVER_COMMAND = {
     "worker --profile production": "production",
     "doctor --profile embedded": "embedded",
     "store migrate": "embedded",
+    "store accept --yes": "embedded",
+    "store forget audit --yes": "embedded",
     "config show": "embedded",
     "config check": "embedded",
     "config init": "embedded",
