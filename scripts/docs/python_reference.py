@@ -44,7 +44,7 @@ _PLUGIN_TASKS: Final = {
     "Read and write keys": """Service ReadResult Write WriteResult Condition ABSENT Get Check Patch TransactionRequest
         Draft DeletionResult DeletionPosition""",
     "Serve your own port": "Gateway Claim Requester RequestKind",
-    "Work with entries and versions": "Entry JSON Version ZERO version_at version_ms version_stamp",
+    "Work with entries and versions": "Entry JSON Version ZERO version_at version_ms version_stamp change_id",
     "Decode data": "check_json detect_media_type json_decoder msgpack_decoder",
     "Check tokens": "Grant Scope AuthenticatorFactory Authenticator",
     "Add commands": """connected Connection ConfigFile load_settings load_plugin_settings AsJson show format_table
