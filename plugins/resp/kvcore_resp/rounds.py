@@ -254,7 +254,7 @@ class _Round:
                 self._read_alone(connection)
 
         for address, count in served.items():
-            self._storage.gateway.count_request("read", self._grant, address, now - self._started_at, None, count)
+            self._storage.gateway.count_request("read", self._grant, address, now - self._started_at, None, count=count)
 
     def _read_alone(self, connection: Connection) -> None:
         """Serve the next reads of a connection in a task of its own, which may wait for the store or for memory."""
