@@ -226,21 +226,20 @@ class _Round:
         served: dict[str, int] = {}  # the number of `GET`s by address
         end = 0
         for connection, names in runs:
-            start, end = end, end + len(names)
+            index, end = end, end + len(names)
             values = []
             size_bytes = 0
-            for hit in hits[start:end]:
-                if hit is None:
-                    break
+            while index < end and (hit := hits[index]) is not None:
                 value = None if hit.entry is None else hit.entry.value
                 values.append(value)
                 size_bytes += len(value) if value else 0
+                index += 1
 
-            is_cached = len(values) == end - start
+            is_cached = index == end
             if is_cached and (size_bytes <= SMALL_BYTES or self._fits(size_bytes)):
                 self._sent_bytes += size_bytes
                 address = connection.session.address
-                served[address] = served.get(address, 0) + end - start
+                served[address] = served.get(address, 0) + len(names)
                 connection.reply_to_gets(values, now)
                 connection.proceed()
                 continue
