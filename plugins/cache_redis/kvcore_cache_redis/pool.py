@@ -63,10 +63,11 @@ class Pool:
             if connection is _POOL_CLOSED:
                 self._free.put_nowait(_POOL_CLOSED)  # wake the next waiting call too
                 raise UnavailableError(self._close_reason, outcome="not-applied")
-            if not await connection.can_read():
-                return connection
+            with suppress(*DRIVER_ERRORS):  # `can_read` raises if the server has closed the connection
+                if not await connection.can_read():
+                    return connection
 
-            await connection.disconnect(nowait=True)  # an idle connection is readable only if the server has closed it
+            await connection.disconnect(nowait=True)  # it is closed, or has data that belongs to no call
             self.release(connection)
 
     def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:

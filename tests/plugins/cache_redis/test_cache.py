@@ -133,7 +133,7 @@ async def test_replaces_connections_that_the_server_closed(
         redis_command(private_server.port, "CLIENT", "KILL", "TYPE", "normal")
 
         async def are_closed() -> bool:
-            return all([await connection.can_read() for connection in connections])
+            return all(connection._reader.at_eof() for connection in connections)
 
         await eventually(are_closed, timeout_s=60, what="the end of the connections")
         assert list(await cache.read(["key"])) == [VALUE]
