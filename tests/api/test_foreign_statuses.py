@@ -61,7 +61,7 @@ def test_the_python_client_repeats_only_a_write_that_was_not_applied() -> None:
 def test_the_typescript_client_repeats_only_a_write_that_was_not_applied(tmp_path: Path) -> None:
     """The client is compiled without checking its types, so that this test is fast enough for the short run."""
     folder = copy_sources("clients/typescript", tmp_path / "client")
-    run("npm exec --yes --package=typescript@5.9.3 -- tsc --noCheck --declaration false", folder)
+    run("npm exec --yes --package=typescript@7.1.2 -- tsc --noCheck --declaration false", folder)
     (folder / "main.js").write_text(PROGRAM)
 
     lines = run("node main.js", folder, STATUSES=json.dumps(list(EXPECTED))).splitlines()

@@ -175,7 +175,7 @@ def test_the_documented_commands_and_programs_work(embedded: NodeProcess, tmp_pa
     folder = tmp_path / "application"
     folder.mkdir()
     page = PAGE.read_text("utf-8").replace("http://127.0.0.1:8000", embedded.url)
-    run("npm init --yes; npm install typescript@5.9.3", folder)
+    run("npm init --yes; npm install typescript@7.1.2", folder)
     for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL):
         run(block.replace("/path/to/kvcore", str(tmp_path / "clone")), folder)
     programs = re.findall(r"```typescript\n(.*?)```", page, re.DOTALL)
@@ -190,7 +190,7 @@ def test_the_documented_certificates_work(tmp_path: Path) -> None:
     """The program reaches a node that requires a client certificate. Without certificates, errors say what to do."""
     folder = tmp_path / "application"
     folder.mkdir()
-    run("npm init --yes; npm install undici@6.21.3", folder)
+    run("npm init --yes; npm install undici@8.14.1", folder)
     install_client(folder)
     authority = Authority(folder / "ca.crt")
     authority.issue(folder / "client")

@@ -196,10 +196,10 @@ export class Transport {
   }
 }
 
-/** Other runtimes imitate `process`, but have their own user agent. Node.js has one since version 21. */
+/** Other runtimes imitate `process`, but have their own user agent. */
 function isNodeJs(): boolean {
-  const { navigator, process } = globalThis as { navigator?: Navigator; process?: { versions?: { node?: string } } };
-  return navigator?.userAgent?.startsWith("Node.js") ?? Boolean(process?.versions?.node);
+  const { navigator } = globalThis as { navigator?: Navigator };
+  return navigator?.userAgent?.startsWith("Node.js") ?? false;
 }
 
 /** Return a URL without its final slash. The error does not quote it, because it can have a password. */

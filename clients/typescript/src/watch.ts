@@ -1,4 +1,4 @@
-/** Reading the change feed with long polling. `EventSource` cannot send a token, and Node.js 20 does not have it. */
+/** Reading the change feed with long polling. `EventSource` cannot send a token. */
 
 import { isSuccess, KvcoreError, RequestError, UnavailableError, withOutcome } from "./errors.js";
 import { checkText } from "./json.js";
