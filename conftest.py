@@ -52,8 +52,8 @@ def pytest_configure() -> None:
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector from scanning all modules and collected tests again and again."""
     gc.freeze()
-    # Hypothesis asks the collector who holds its own generator. From Python 3.14 on, that is a frozen dict, which the
-    # collector does not report.
+    # Hypothesis asks the collector who holds its own generator. That is a frozen dict, which the collector does
+    # not report.
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 

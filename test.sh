@@ -45,8 +45,7 @@ case "$* " in
 "run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
 "run -e unit "*) programs=zstd:zstd ;;
 "run -e speed ") programs="valgrind:valgrind cc:gcc" ;;
-*py31[45]* | *"-m matrix"*) downloads="python314 python315" ;;
-"run -e py3"??" " | "run -e lowest " | "run -e newest ") downloads='' ;;
+*"-m matrix"* | "run -e py315 " | "run -e lowest " | "run -e newest ") downloads='' ;;
 *--slow*)
     programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
     programs="$programs pgbouncer:pgbouncer haproxy:haproxy wrk:wrk ccache:ccache cc:gcc mvn:maven"
@@ -70,19 +69,6 @@ esac
 case $programs in
 *chromium*) run_python python -m hatchling build --hooks-only --target wheel --directory .test ;;
 esac
-
-# tox does not find pyenv's interpreters through its shims.
-if command -v pyenv >/dev/null; then
-    for bin in "$(pyenv root)"/versions/3.1[1-9]*/bin; do
-        [ -d "$bin" ] && PATH=$PATH:$bin
-    done
-fi
-
-# The download may be in /var/tmp, where another user can take its name. find_downloaded checks the owner.
-for group in python314 python315; do
-    downloaded=$(python -c "from deploy.downloads import find_downloaded; print(find_downloaded('$group') or '')")
-    PATH=$PATH${downloaded:+:$downloaded}
-done
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export SHARED_PYTHON="$here/.venv-test/bin/python"

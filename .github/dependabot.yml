@@ -9,8 +9,6 @@ updates:
     versioning-strategy: increase-if-necessary
     groups:
       python: {patterns: ["*"]}
-    ignore:
-      - dependency-name: pymdown-extensions # later versions need Python 3.11.5, and Debian 12 has 3.11.2
 
   - package-ecosystem: npm
     directories: [/scripts/codemirror, /tests/api/typescript, /tests/plugins/resp/programs]
@@ -20,8 +18,8 @@ updates:
     groups:
       javascript: {patterns: ["*"]}
     ignore:
-      # The tests need these major versions: they run on Node.js 20, and with both Keyv 5 and 6.
-      - dependency-name: "*"
+      # The tests run with both Keyv 5 and 6.
+      - dependency-name: keyv
         update-types: ["version-update:semver-major"]
 
   - package-ecosystem: docker-compose

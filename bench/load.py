@@ -169,7 +169,7 @@ class _LoadGenerator:
         connection = self._open[descriptor]
         try:
             connection.parser.feed_data(data := connection.socket.recv(65536))
-        except (ConnectionError, httptools.HttpParserError):
+        except ConnectionError, httptools.HttpParserError:
             data = b""
         if not data or connection.operation is None:
             self._drop(descriptor)

@@ -80,4 +80,4 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
     """Return a Markdown table whose first row is the header. Columns are aligned for terminals."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
-    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths, strict=True))} |\n" for line in lines)

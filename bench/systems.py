@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 import httpx
 import psycopg
@@ -383,10 +383,8 @@ SYSTEMS: Final[dict[str, type[System]]] = {
 ALL_SYSTEMS: Final[dict[str, type[System]]] = {**SYSTEMS, "local": LocalStack}
 """The choices of `--only`. Only the part `rates` measures the local stack."""
 
-S = TypeVar("S", bound=System)
 
-
-def start_available(systems: Iterable[S]) -> list[S]:
+def start_available[S: System](systems: Iterable[S]) -> list[S]:
     """Start and return the systems that are selected and installed."""
     running = []
     for system in systems:

@@ -48,7 +48,7 @@ Several requests can share one error, so never change an error. `with_outcome` a
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import ClassVar, Literal, Self, TypeVar
+from typing import ClassVar, Literal, Self
 
 import msgspec
 
@@ -98,8 +98,6 @@ __all__ = (
     "unwrap",
 )
 
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
 FailureOutcome = Literal["not-applied", "unknown"]
 """What a failed call has done: certainly nothing ("not-applied"), or possibly its work ("unknown")."""
 
@@ -393,7 +391,7 @@ def outcome_unknown_if(may_have_applied: bool) -> Iterator[None]:
         raise error.after(may_have_applied=may_have_applied) from error.__cause__
 
 
-def copy_error(error: E, **attributes: object) -> E:
+def copy_error[E: Exception](error: E, **attributes: object) -> E:
     """Return a copy of an error with other attributes. It keeps the class, the cause and the traceback."""
     copy = type(error).__new__(type(error))  # a subclass can have any constructor
     for name, value in {"args": error.args, "__cause__": error.__cause__, **vars(error), **attributes}.items():
@@ -401,7 +399,7 @@ def copy_error(error: E, **attributes: object) -> E:
     return copy.with_traceback(error.__traceback__)
 
 
-def without_frames(error: E) -> E:
+def without_frames[E: Exception](error: E) -> E:
     """Drop the traceback and the context of a caught error that becomes a result, and return the error.
 
     Their frames refer to the other results. That cycle would keep all values in memory until a garbage collection.
@@ -410,7 +408,7 @@ def without_frames(error: E) -> E:
     return error.with_traceback(None)
 
 
-def unwrap(result: T | KvcoreError) -> T:
+def unwrap[T](result: T | KvcoreError) -> T:
     """Return a result, or raise it if it is an error."""
     if isinstance(result, KvcoreError):
         raise result

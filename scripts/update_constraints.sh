@@ -1,5 +1,5 @@
 #!/bin/sh
-# Writes constraints.txt again, with the newest versions that pyproject.toml allows for each Python.
+# Writes constraints.txt again, with the newest versions that pyproject.toml allows.
 # To keep a library at an older version, limit it in pyproject.toml, and write the reason beside the limit.
 set -eu
 
@@ -14,7 +14,7 @@ fi
 
 # pip gets no tested version, because each environment brings its own pip.
 versions=$(uv pip compile pyproject.toml --all-extras --group dev --group slow \
-    --universal --python-version 3.11 --refresh \
+    --universal --python-version 3.15 --refresh \
     --no-emit-package kvcore --no-emit-package pip --no-annotate --no-header --color never)
 
 cat >constraints.txt <<END

@@ -3,9 +3,8 @@
 # Both define `fail`, which prints one line and exits.
 # Python gets -I, so that it imports nothing from the current folder, which other users may be able to write to.
 
-# A test compares these lines with the classifiers in pyproject.toml.
-tested_pythons="python3.15 python3.14 python3.13 python3.12 python3.11"
-tested_range="3.11 to 3.15"
+# A test compares this line with the classifiers in pyproject.toml.
+tested_version=3.15
 
 ensured_venv=
 
@@ -53,32 +52,28 @@ require_venv_module() {
 
 is_tested_python() {
     "$1" -I -c 'import sys
-sys.exit("python%d.%d" % sys.version_info[:2] not in sys.argv[1].split())' "$tested_pythons" 2>/dev/null
+sys.exit("%d.%d" % sys.version_info[:2] != sys.argv[1])' "$tested_version" 2>/dev/null
 }
 
-# Print the name of the Python to try first. A tested Python is preferred, because a newer Python may lack wheels.
+# Print the name of the Python to try first. The tested Python is preferred, because a newer Python may lack wheels.
 choose_preferred_python() {
-    if ! is_tested_python python3; then
-        for name in $tested_pythons; do
-            if "$name" -I -c 'import ensurepip' 2>/dev/null; then
-                echo "$name"
-                return
-            fi
-        done
+    if ! is_tested_python python3 && "python$tested_version" -I -c 'import ensurepip' 2>/dev/null; then
+        echo "python$tested_version"
+    else
+        echo python3
     fi
-    echo python3
 }
 
 # Print the path of the preferred Python, or else of any Python on PATH that is new enough.
 find_python() {
-    for name in "$(choose_preferred_python)" $tested_pythons python3.16 python3.17 python3.18 python3.19; do
-        if "$name" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+    for name in "$(choose_preferred_python)" python3.15 python3.16 python3.17 python3.18 python3.19; do
+        if "$name" -I -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
             require_venv_module "$name"
             command -v "$name"
             return
         fi
     done
-    fail "needs Python $tested_range; python3 is $(python3 -V 2>/dev/null || echo 'missing')"
+    fail "needs Python $tested_version; python3 is $(python3 -V 2>/dev/null || echo 'missing')"
 }
 
 # Run the Python $1 with the other arguments. A signal that ends this script also ends it and its children.
@@ -122,7 +117,7 @@ ensure_venv() {
         create_venv "$1"
     elif ! has_working_python "$1"; then
         is_our_venv "$1" ||
-            fail "$1 is not a working environment with Python 3.11 or newer, and was left unchanged. $(advise_new_venv "$1")"
+            fail "$1 is not a working environment with Python 3.15 or newer, and was left unchanged. $(advise_new_venv "$1")"
         repair_venv "$1"
     elif has_changed_version "$1"; then
         echo "${0##*/}: the Python of $1 has changed its version. If you have added plugins or libraries, install them again" >&2
@@ -134,8 +129,8 @@ ensure_venv() {
     fi
 
     if ! is_tested_python "$1/bin/python"; then
-        echo "${0##*/}: $1 has $("$1/bin/python" -V), but kvcore is tested with $tested_range. If the installation fails," \
-            "put ${tested_pythons%% *} with its venv module on PATH, and replace the environment. $(advise_new_venv "$1")" >&2
+        echo "${0##*/}: $1 has $("$1/bin/python" -V), but kvcore is tested with $tested_version. If the installation fails," \
+            "put python$tested_version with its venv module on PATH, and replace the environment. $(advise_new_venv "$1")" >&2
     fi
 
     if is_our_venv "$1"; then
@@ -173,7 +168,7 @@ advise_new_venv() {
 # Succeed if $1 has a Python that is new enough and installs into $1, as in the environments of venv, uv and conda.
 has_working_python() {
     "$1/bin/python" -I -c 'import os, sys
-sys.exit(sys.version_info < (3, 11) or not os.path.samefile(sys.prefix, sys.argv[1]))' "$1" >/dev/null 2>&1
+sys.exit(sys.version_info < (3, 15) or not os.path.samefile(sys.prefix, sys.argv[1]))' "$1" >/dev/null 2>&1
 }
 
 # Succeed if $1 has libraries only for another version of Python, as after a system upgrade that has replaced python3.
@@ -221,7 +216,7 @@ create_venv() {
 # Link the environment $1 to a Python that works, for example after an upgrade of the system has removed its Python.
 repair_venv() {
     find_python >/dev/null # without a replacement, this stops the script before anything has changed
-    echo "${0##*/}: the Python of $1 does not work, so it is replaced. If you have added plugins or libraries, install them again" >&2
+    echo "${0##*/}: the Python of $1 is too old or does not work, so it is replaced. If you have added plugins or libraries, install them again" >&2
     rm -f "$1/bin/python" "$1/bin/python3" "$1"/bin/python3.[0-9][0-9]
     create_venv "$1"
 }

@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 360 # the most that GitHub allows
     # See the job `short` in tests.yml. Tests need SYS_PTRACE to inspect PostgreSQL, which runs as another user.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 1g --cap-add SYS_PTRACE
     steps:
       - uses: actions/checkout@v6
@@ -26,10 +26,10 @@ jobs:
           fetch-depth: 0 # the upgrade test installs an earlier commit
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install the oldest Node.js that the TypeScript client declares
+      - name: Install the Node.js that the TypeScript client declares
         uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
       - run: ./test.sh all
 
   # What the long run leaves out. This is a separate job, because the long run needs all the time that a job can have.
@@ -37,7 +37,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 1g --cap-add SYS_PTRACE
     steps:
       - uses: actions/checkout@v6
@@ -49,7 +49,7 @@ jobs:
         run: git config --system --add safe.directory '*'
       - uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
       - run: ./test.sh -e api,plugins,project -- --slow -m nightly
       - if: ${{ !cancelled() }}
         run: ./test.sh -e speed
@@ -59,7 +59,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 1g --cap-add SYS_PTRACE
     env:
       SERVERS_PATH: /usr/bin
@@ -70,7 +70,7 @@ jobs:
       - name: Install Node.js, because Debian's version is too old for the tests
         uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
       - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light libnginx-mod-stream
       - run: ./test.sh -e plugins,cluster,deploy -- --slow -m "not nightly"
       - run: ./test.sh tests/load/test_slow_link.py
@@ -88,6 +88,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: ./test.sh -e containers
 
   cockroachdb:
@@ -97,6 +100,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       # With `cockroach` on PATH, the tests start three nodes, which they can also kill and pause.
       - name: Take CockroachDB from the image that Compose uses
         run: |
@@ -119,7 +125,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: ./test.sh -e ${{ matrix.environment }}
       - if: ${{ !cancelled() && matrix.environment == 'coverage' }}
         uses: actions/upload-artifact@v7

@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install -c constraints.txt hatchling
       - name: Name this repository in the npm package, because npm compares it with the package's provenance
         working-directory: clients/typescript
@@ -93,7 +93,7 @@ jobs:
           path: dist
       - uses: actions/setup-node@v6
         with:
-          node-version: "24" # trusted publishing needs npm 11.5.1 or newer
+          node-version: "26"
       # Without "./", npm would take the path for a repository on GitHub.
       - run: npm publish "./dist/kvcore-${GITHUB_REF_NAME#v}.tgz" --access public --ignore-scripts
 

@@ -17,17 +17,13 @@ jobs:
   short:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
-    # The oldest and the newest Python, because the job `matrix` runs neither the servers nor mypy and the linters.
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.15"]
-        runner: [ubuntu-24.04]
-        include:
-          - {python: "3.15", runner: ubuntu-24.04-arm}
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     # As root on Debian 12, test.sh installs Chromium. Tests kill servers, so an init process must reap their children.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 1g
     steps:
       - uses: actions/checkout@v6
@@ -38,7 +34,7 @@ jobs:
       - name: Install Node.js, which builds the console's editor
         uses: actions/setup-node@v6
         with:
-          node-version: "24"
+          node-version: "26"
       - run: .ci/run
 
   # These tests are slow ones, but the nightly run cannot report that its own workflow is invalid.
@@ -49,6 +45,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: ./test.sh -e project -- --slow -k "actionlint or shellcheck or deno"
 
   matrix:
@@ -57,20 +56,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - {environment: py311, python: "3.11"}
-          - {environment: py312, python: "3.12"}
-          - {environment: py313, python: "3.13"}
-          - {environment: py314, python: "3.14"}
-          - {environment: py315, python: "3.15"}
-          - {environment: lowest, python: "3.11"}
+        environment: [py315, lowest]
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: ./test.sh -e ${{ matrix.environment }}
 
   # Only the tests that need no server, because the others need Linux.
@@ -83,8 +76,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - name: Test, with more than the default of 256 open files
         run: |
           ulimit -n 10240
-          ./test.sh -e py313
+          ./test.sh -e py315

@@ -1,7 +1,7 @@
 # The image of kvcore. It runs nodes (`serve`, the default), workers (`worker`) and every other command of kvctl.
 # Build it from the root of the repository: docker build -f deploy/compose/Dockerfile .
-ARG PYTHON_IMAGE=python:3.13-slim-trixie
-ARG NODEJS_IMAGE=node:24-trixie-slim
+ARG PYTHON_IMAGE=python:3.15-slim-trixie
+ARG NODEJS_IMAGE=node:26-trixie-slim
 
 # The editor of the console. Node.js is only in this stage.
 FROM ${NODEJS_IMAGE} AS editor

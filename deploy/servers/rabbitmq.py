@@ -8,13 +8,10 @@ import re
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from deploy.servers.group import ServerGroup, find_executable, read_or_create_secret
 from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, run_tool, wait_until
-
-T = TypeVar("T")
 
 _NODES = 3
 _SOCKET_TIMEOUT_S = 1.0
@@ -133,7 +130,7 @@ class RabbitCluster(ServerGroup):
                 return self.nodes[self.names.index(leader)]
         raise ServerError(f"no leader of {queue!r} is known")
 
-    def _call_any_node(self, call: Callable[[ServerProcess], T]) -> T:
+    def _call_any_node[T](self, call: Callable[[ServerProcess], T]) -> T:
         error: Exception = ServerError("no RabbitMQ node is running")
         for node in self.nodes:
             if node.is_running and not node.is_paused:

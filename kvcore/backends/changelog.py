@@ -1,13 +1,11 @@
 """The contract of a store's change log."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, cast
 
 import msgspec
 
 from kvcore.model import ZERO, Entry, Mutation, Version
-
-T = TypeVar("T")
 
 ChangeRecord = Mapping[str, Version]
 """The keys that one transaction has changed, with their new versions. A record is never empty."""
@@ -107,7 +105,7 @@ class ChangeLog(Protocol):
         """Return each record, or None if it does not exist."""
         ...
 
-    async def log_snapshot(self, read: Callable[[StoreView], Awaitable[T]]) -> T:
+    async def log_snapshot[T](self, read: Callable[[StoreView], Awaitable[T]]) -> T:
         """Call `read` with a view in which the log and the entries stay as they are, and return its result.
 
         The view has every write that has returned before this call, and all or nothing of each other transaction. It
@@ -129,7 +127,7 @@ class ChangeLog(Protocol):
         ...
 
 
-async def read_in_snapshot(log: ChangeLog, read: Callable[[StoreView], Awaitable[T]]) -> T:
+async def read_in_snapshot[T](log: ChangeLog, read: Callable[[StoreView], Awaitable[T]]) -> T:
     """Call `log.log_snapshot`, or its default if the store neither has the method nor inherits from `ChangeLog`."""
     if hasattr(log, "log_snapshot"):
         return await log.log_snapshot(read)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from pkgutil import resolve_name
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import msgspec
 
@@ -23,8 +23,6 @@ from kvcore.system.extras import install_hint, require_server
 from kvcore.system.places import describe_error
 
 Kind = Literal["cache", "queue", "store"]
-
-B = TypeVar("B", Cache, Queue, Store)
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -48,7 +46,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     ahead_ms: dict[str, int] = {}
 
 
-class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
+class BackendFactory[B: (Cache, Queue, Store)](msgspec.Struct, frozen=True, kw_only=True):
     """How to open a backend. A plugin registers it, and the configuration chooses it by `name`.
 
     Attributes:

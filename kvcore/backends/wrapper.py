@@ -17,7 +17,7 @@ import logging
 import re
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -51,8 +51,6 @@ _RESULT_LABEL: Final = b"\0wrapped"
 An encoded result goes on with the wrapper's name, a space and the data. A result that cannot be decoded goes on with a
 space and the reason. A plain result begins with 8 bytes of a hash, so in practice it never begins like this.
 """
-
-T = TypeVar("T")
 
 
 class UnreadableEntry(Entry, frozen=True, gc=False):
@@ -230,7 +228,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         return self._decode_entries(keys, await self.inner.get(keys))
 
-    async def log_snapshot(self, read: Callable[[StoreView], Awaitable[T]]) -> T:
+    async def log_snapshot[T](self, read: Callable[[StoreView], Awaitable[T]]) -> T:
         log = require(self.inner, Capability.CHANGES)
         return await read_in_snapshot(log, lambda view: read(_DecodedView(view, self._decode_entries)))
 

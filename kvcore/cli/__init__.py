@@ -26,10 +26,7 @@ def main() -> None:
     if sys.stderr is None:  # it is closed, so the next file or socket would get its descriptor
         sys.stderr = open(os.devnull, "w", errors="replace")  # noqa: PTH123, SIM115 - it stays open
 
-    libraries = ["pluggy", "rich", "typer"]
-    if sys.version_info < (3, 14):
-        libraries += ["backports", "backports.zstd"]
-    if not all(map(find_spec, libraries)):
+    if not all(map(find_spec, ["pluggy", "rich", "typer"])):
         extra = _choose_extra(sys.argv[1:])
         sys.exit(f"kvctl: the libraries of this command are not installed: {install_hint(extra)}")
 

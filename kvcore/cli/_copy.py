@@ -115,7 +115,7 @@ def _copy_prefix(
                 elif outcome == "done":
                     counts[verb] += 1
                     update_progress(counts[verb])
-        except (KeyboardInterrupt, KvcoreError):
+        except KeyboardInterrupt, KvcoreError:
             if counts[verb]:
                 print_message(f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again")
             raise

@@ -27,7 +27,7 @@ def format_value(value: Value) -> str:
 
     try:
         return json_decoder(str).decode(value.data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return value.data.decode(errors="backslashreplace")
 
 
@@ -39,5 +39,5 @@ def format_value_line(value: Value) -> str:
         if value.is_json and not value.data.lstrip().startswith(b'"'):
             return msgspec.json.format(value.data, indent=-1).decode()
         return format_text(format_value(value) if value.is_json else value.data.decode())
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return f"({len(value.data):,} bytes of {value.media_type})"

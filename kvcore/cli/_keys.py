@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -47,7 +47,6 @@ from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
 if TYPE_CHECKING:
     from kvcore.client import Client, Value, Written
 
-T = TypeVar("T")
 
 _PAGE_SIZE: Final = 1000
 _CHECK_TIMEOUT_S: Final = 2.0
@@ -413,7 +412,7 @@ def _print_missing(key: str) -> None:
     hint_at_prefix(key)
 
 
-def _exit_if_missing(key: str, result: T | None) -> T:
+def _exit_if_missing[T](key: str, result: T | None) -> T:
     if result is None:
         _print_missing(key)
         raise typer.Exit(ExitCode.NOT_FOUND)

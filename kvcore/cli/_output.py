@@ -182,7 +182,7 @@ def format_table(rows: Sequence[tuple[str, ...]]) -> str:
     """Return rows as aligned columns. Each cell is escaped by `escape_line`."""
     cells = [list(map(escape_line, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
+    return "\n".join("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in cells)
 
 
 def _escape_match(match: re.Match[str]) -> str:

@@ -68,7 +68,7 @@ async def restore_tokens(resolved: ResolvedSettings, plugins: PluginRegistry) ->
     _print_tokens(decode_row(entry))
 
 
-async def _can_keep(entry: Entry, backup_rows: Sequence[Entry | None], decoder: "_Decoder") -> bool:
+async def _can_keep(entry: Entry, backup_rows: Sequence[Entry | None], decoder: _Decoder) -> bool:
     """Implement `can_keep_tokens`. `backup_rows` has the entries of `_SAMPLE_ROWS`."""
     samples = {
         key: row
@@ -123,7 +123,7 @@ class _Decoder:
         self._plugins = plugins
 
     @classmethod
-    def load(cls, config: Path | None) -> "_Decoder":
+    def load(cls, config: Path | None) -> _Decoder:
         """Use the settings of the command, or the defaults if those are not valid, as after the loss of a key file."""
         with suppress(KvcoreError):
             return cls(*load_settings(None, config, None))

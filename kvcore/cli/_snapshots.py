@@ -6,7 +6,7 @@ needs no token, and for what the view does not have, such as its settings.
 
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -23,8 +23,6 @@ from kvcore.client import (
 )
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 
-T = TypeVar("T")
-
 _REQUEST_TIMEOUT_S: Final = 8.0
 """The slowest query is the lag, which a node measures for up to 5 seconds."""
 _TOTAL_TIMEOUT_S: Final = 10.0
@@ -33,7 +31,7 @@ _MAX_AHEAD_S: Final = 60.0
 """The default of clock.max_ahead_s."""
 
 
-async def _result_or_error(call: Awaitable[T]) -> T | KvcoreError:
+async def _result_or_error[T](call: Awaitable[T]) -> T | KvcoreError:
     """Return the result of a call, or its error."""
     try:
         async with asyncio.timeout(_TOTAL_TIMEOUT_S):

@@ -57,7 +57,7 @@ def migrate(
     show({"store": name, "applied": applied}, text, as_json=as_json)
 
 
-def _print_store(factory: "BackendFactory[Any]", settings: object) -> None:
+def _print_store(factory: BackendFactory[Any], settings: object) -> None:
     """Name the store before anything happens to it. A user who has forgotten --store then sees the default store."""
     place = f" ({factory.describe(settings)})" if factory.describe else ""
     print_message(f"using the store {factory.name}{place}")
@@ -175,7 +175,7 @@ def forget(
     show({"forgotten": name}, f"the store no longer depends on {name!r}", as_json=as_json)
 
 
-async def _list_orphans(resolved: "ResolvedSettings", plugins: "PluginRegistry", name: str) -> set[str]:
+async def _list_orphans(resolved: ResolvedSettings, plugins: PluginRegistry, name: str) -> set[str]:
     """Return what the store remembers and no installed plugin provides. Refuse `name` if a setting can give it up."""
     from kvcore.backends.identity import IdentityTracker
     from kvcore.cli._refusals import inspect_backend
@@ -192,7 +192,7 @@ async def _list_orphans(resolved: "ResolvedSettings", plugins: "PluginRegistry",
         return await list_remembered(store, [name]) - known.keys()
 
 
-async def _forget(resolved: "ResolvedSettings", plugins: "PluginRegistry", name: str) -> None:
+async def _forget(resolved: ResolvedSettings, plugins: PluginRegistry, name: str) -> None:
     from kvcore.node.dependencies import write_rows
 
     async with AsyncExitStack() as stack:

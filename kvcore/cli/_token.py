@@ -353,7 +353,7 @@ def _parse_expiry(text: str) -> datetime:
     now = datetime.now(UTC).replace(microsecond=0)
     try:
         time = now + timedelta(seconds=seconds) if seconds else datetime.fromisoformat(text).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         message = f"{text!r} is not a time, such as 90d or 2030-01-31T00:00:00Z"
         raise typer.BadParameter(message, param_hint="--expires") from None
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
-T = TypeVar("T")
 
 Profile = Annotated[
     str | None, typer.Option("--profile", help="The profile: memory, embedded (default) or production.")
@@ -118,7 +117,7 @@ def hide_secrets_from_structlog() -> None:
         structlog.configure(steps, logger_factory=lambda *_: structlog.PrintLogger(sys.stderr))
 
 
-def load_plugin_settings(struct: type[T], config: Path | None = None) -> T:
+def load_plugin_settings[T](struct: type[T], config: Path | None = None) -> T:
     """Return the settings of a plugin, for its commands. `struct` is the class that its `kvcore_settings` returns.
 
     They come from the environment and from the file `config`, which has the same default as the option `--config`.

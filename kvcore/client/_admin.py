@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from itertools import islice
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -33,8 +33,6 @@ from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem
 from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, check_name_is_no_secret, new_token
-
-T = TypeVar("T")
 
 _PROBE_TIMEOUT_S: Final = 5.0
 """How long a node waits for its probe to return."""
@@ -315,14 +313,14 @@ class AdminOperations:
         # If an earlier attempt may have been applied, the error of an entry must not say that nothing was changed.
         return [cover_attempts(result, is_write=True, may_have_applied=attempts.may_have_applied) for result in results]
 
-    def post(self, path: str, body: object, type_: type[T]) -> Steps[T]:
+    def post[T](self, path: str, body: object, type_: type[T]) -> Steps[T]:
         """Send JSON to the route of a plugin at `/admin` + `path`, and return its response as `type_`.
 
         The client retries the request, so the route must be safe to repeat.
         """
         return self._retrier.run(_build_post(path, body, json_parser(type_)))
 
-    def _settle(
+    def _settle[T](
         self, action: str, ids: Iterable[str], type_: type[Data[T]], count: Callable[[T], int], **options: bool
     ) -> Steps[int]:
         """Replay or discard dead letters, in as many requests as needed. Add up the `count` of each response."""
@@ -334,7 +332,7 @@ class AdminOperations:
             counts.append(count(response.data))
         return sum(counts)
 
-    def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
+    def _get[T](self, path: str, type_: type[Data[T]]) -> Steps[T]:
         call = Call(method="GET", target=f"/admin{path}", parse=json_parser(type_), wait_s=_SLOW_OPERATION_TIMEOUT_S)
         return (yield from self._retrier.run(call)).data
 
@@ -396,7 +394,7 @@ class AsyncAdmin:
     post = async_method(AdminOperations.post)
 
 
-def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) -> Call[T]:
+def _build_post[T](path: str, body: Any, parse: Callable[[ReceivedResponse], T]) -> Call[T]:
     """Return a request that changes something. Every such request below /admin is safe to repeat."""
     return Call(
         method="POST",

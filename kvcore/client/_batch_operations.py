@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -26,8 +26,6 @@ from kvcore.wire import batch as wire
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import Value
 from kvcore.wire.problems import Problem
-
-T = TypeVar("T")
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -206,7 +204,7 @@ def build_batch_body(payloads: Iterable[bytes], *, is_atomic: bool = False) -> b
     return b"".join([*parts, b"]}"])
 
 
-def build_batch_call(
+def build_batch_call[T](
     payloads: Sequence[bytes], parse: Callable[[ReceivedResponse], T], *, ack: Ack | None, from_store: bool
 ) -> Call[T]:
     """Return the request for encoded operations that are not a transaction."""

@@ -14,16 +14,13 @@ from ssl import SSLContext
 from threading import Semaphore
 from types import TracebackType, coroutine
 from typing import (
-    TYPE_CHECKING,
     Any,
     ClassVar,
     Concatenate,
     Final,
-    Generic,
     NoReturn,
-    ParamSpec,
     Self,
-    TypeVar,
+    TypeForm,
     cast,
     overload,
 )
@@ -64,14 +61,6 @@ from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.health import Alive
 from kvcore.wire.keys import ListedKey
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeForm  # unlike `type`, it covers unions (PEP 747)
-
-T = TypeVar("T")
-Default = TypeVar("Default")
-P = ParamSpec("P")
-Pool = TypeVar("Pool", Connections, AsyncConnections)
-
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
@@ -83,7 +72,7 @@ _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
 """The base class of all contexts. gevent replaces `SSLContext`, so an older context is not an instance of it."""
 
 
-class _BaseClient(Generic[Pool]):
+class _BaseClient[Pool: (Connections, AsyncConnections)]:
     """The parts that both clients share."""
 
     _connections_class: ClassVar[Any]
@@ -167,13 +156,13 @@ class _BaseClient(Generic[Pool]):
         vars(client).update(vars(self), _owns_connections=False, **attributes)
         return client
 
-    def _limit(self, steps: Steps[T]) -> Steps[T]:
+    def _limit[T](self, steps: Steps[T]) -> Steps[T]:
         for budget in self._budgets:
             steps = budget.run(steps)
         return steps
 
     @coroutine
-    def _drive(self, steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
+    def _drive[T](self, steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
         """Call `run_steps`, and empty the near cache if the token is no longer valid."""
         try:
             return (yield from run_steps(steps, carry_out))
@@ -285,7 +274,9 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
     return Call(method="GET", target="/health/live", parse=parse)
 
 
-def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
+def _sync_method_with_hits[**P, T](
+    operation: Callable[Concatenate[Any, P], Steps[T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Return `Client.get`, which serves a hit of the near cache directly, because running steps is much slower."""
     get: Any = sync_method(operation)
 
@@ -301,7 +292,7 @@ def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -
     return cast("Callable[..., Any]", method)
 
 
-def _async_method_with_hits(
+def _async_method_with_hits[**P, T](
     operation: Callable[Concatenate[Any, P], Steps[T]],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Return `AsyncClient.get`. See `_sync_method_with_hits`."""
@@ -384,9 +375,11 @@ class Client(_BaseClient[Connections]):
     cache_stats = sync_method(Operations.cache_stats)
 
     @overload
-    def get_json(self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
+    def get_json[T](self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
     @overload
-    def get_json(self, key: str, *, type: TypeForm[T], default: Default, from_store: bool = ...) -> T | Default: ...
+    def get_json[T, Default](
+        self, key: str, *, type: TypeForm[T], default: Default, from_store: bool = ...
+    ) -> T | Default: ...
     @overload
     def get_json(self, key: str, *, default: Any = ..., from_store: bool = ...) -> Any: ...
     def get_json(self, key: str, *, type: Any = Any, default: Any = None, from_store: bool = False) -> Any:  # noqa: A002 - as in msgspec
@@ -404,7 +397,7 @@ class Client(_BaseClient[Connections]):
         return decode_or_default(key, value, type, default)
 
     @overload
-    def update(
+    def update[T](
         self,
         key: str,
         function: Callable[[T], T],
@@ -414,7 +407,7 @@ class Client(_BaseClient[Connections]):
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
     @overload  # `default=[]` says nothing about the items
-    def update(
+    def update[T](
         self,
         key: str,
         function: Callable[[Any], T],
@@ -423,7 +416,7 @@ class Client(_BaseClient[Connections]):
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
     @overload
-    def update(
+    def update[T](
         self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
     ) -> T: ...
     def update(
@@ -613,10 +606,10 @@ class Client(_BaseClient[Connections]):
             return concurrent.futures.wait([step.future], step.timeout_s)
         return (self._sleep or time.sleep)(step)
 
-    def _run_steps(self, steps: Steps[T]) -> T:
+    def _run_steps[T](self, steps: Steps[T]) -> T:
         return self._run_without_budgets(self._limit(steps))
 
-    def _run_without_budgets(self, steps: Steps[T]) -> T:
+    def _run_without_budgets[T](self, steps: Steps[T]) -> T:
         try:
             next(self._drive(steps, self._carry_out))
         except StopIteration as stop:
@@ -664,9 +657,9 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     cache_stats = async_method(Operations.cache_stats)
 
     @overload
-    async def get_json(self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
+    async def get_json[T](self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
     @overload
-    async def get_json(
+    async def get_json[T, Default](
         self, key: str, *, type: TypeForm[T], default: Default, from_store: bool = ...
     ) -> T | Default: ...
     @overload
@@ -678,7 +671,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         return decode_or_default(key, value, type, default)
 
     @overload
-    async def update(
+    async def update[T](
         self,
         key: str,
         function: Callable[[T], T],
@@ -688,7 +681,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
     @overload  # `default=[]` says nothing about the items
-    async def update(
+    async def update[T](
         self,
         key: str,
         function: Callable[[Any], T],
@@ -697,7 +690,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
     @overload
-    async def update(
+    async def update[T](
         self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
     ) -> T: ...
     async def update(
@@ -819,8 +812,8 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         else:
             await (self._sleep or asyncio.sleep)(step)
 
-    def _run_steps(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
+    def _run_steps[T](self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
         return self._run_without_budgets(self._limit(steps))
 
-    async def _run_without_budgets(self, steps: Steps[T]) -> T:
+    async def _run_without_budgets[T](self, steps: Steps[T]) -> T:
         return await self._drive(steps, self._carry_out)

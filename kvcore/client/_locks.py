@@ -5,17 +5,15 @@ import os
 import threading
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from kvcore.client._batch_operations import Check
 from kvcore.client._lock_state import LockState
 from kvcore.client._retry import Steps
 from kvcore.errors import LockLostError
 
-Event = TypeVar("Event", threading.Event, asyncio.Event)
 
-
-class _BaseLock(Generic[Event]):
+class _BaseLock[Event: (threading.Event, asyncio.Event)]:
     """The parts that both locks share."""
 
     def __init__(self, state: LockState, lost: Event) -> None:

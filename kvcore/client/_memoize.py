@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial, update_wrapper
 from types import SimpleNamespace
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_args, get_type_hints, overload
+from typing import Any, Concatenate, Final, Protocol, Self, get_args, get_type_hints, overload
 from urllib.parse import quote
 
 import msgspec
@@ -40,13 +40,6 @@ from kvcore.model import JSON, MAX_TTL_S
 from kvcore.system.signatures import get_signature
 from kvcore.wire.kv import Value
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-T = TypeVar("T")
-Instance = TypeVar("Instance")
-Result_co = TypeVar("Result_co", covariant=True)
-Done_co = TypeVar("Done_co", covariant=True)
-
 _MIN_LEASE_TTL_S: Final = 600
 _DESCRIPTORS: Final[tuple[type, ...]] = (classmethod, staticmethod, property)
 _LEASE: Final = b""
@@ -60,7 +53,7 @@ _own_flights: Final[ContextVar[frozenset[object]]] = ContextVar("kvcore_flights"
 # --- types ------------------------------------------------------------------------------------------------------------
 
 
-class Memoized(Protocol[P, Result_co, Done_co]):
+class Memoized[**P, Result, Done](Protocol):
     """A function with `@client.memoize`. For an async function, await `invalidate` and `invalidate_all` too.
 
     Unlike a call of the function, both methods raise `UnavailableError` if kvcore is down.
@@ -71,25 +64,27 @@ class Memoized(Protocol[P, Result_co, Done_co]):
 
     __name__: str
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co: ...
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result: ...
 
-    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> Done_co:
+    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> Done:
         """Delete the result for these arguments. For a method, pass the object first: `Shop.price.invalidate(shop)`."""
         ...
 
-    def invalidate_all(self) -> Done_co:
+    def invalidate_all(self) -> Done:
         """Delete all results of the function."""
         ...
 
     # A class method, a method on its class, a method on an object, and a static method.
     @overload
-    def __get__(  # type: ignore[misc]  # mypy doubts this type of `self`, but applies it
+    def __get__[Instance, **Q, T](  # type: ignore[misc]  # mypy doubts this type of `self`, but applies it
         self: Callable[Concatenate[type[Instance], Q], T], instance: Instance | None, owner: type[Instance], /
     ) -> Callable[Q, T]: ...
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
     @overload
-    def __get__(self: Callable[Concatenate[Instance, Q], T], instance: Instance, owner: type, /) -> Callable[Q, T]: ...
+    def __get__[Instance, **Q, T](
+        self: Callable[Concatenate[Instance, Q], T], instance: Instance, owner: type, /
+    ) -> Callable[Q, T]: ...
     @overload
     def __get__(self, instance: object, owner: type, /) -> Self: ...
 
@@ -97,13 +92,13 @@ class Memoized(Protocol[P, Result_co, Done_co]):
 class MemoizeDecorator(Protocol):
     """What `Client.memoize` returns."""
 
-    def __call__(self, function: Callable[P, T], /) -> Memoized[P, T, None]: ...
+    def __call__[**P, T](self, function: Callable[P, T], /) -> Memoized[P, T, None]: ...
 
 
 class AsyncMemoizeDecorator(Protocol):
     """What `AsyncClient.memoize` returns."""
 
-    def __call__(
+    def __call__[**P, T](
         self, function: Callable[P, Awaitable[T]], /
     ) -> Memoized[P, Coroutine[Any, Any, T], Coroutine[Any, Any, None]]: ...
 
@@ -151,7 +146,7 @@ def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature,
 def _accepts(function: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     try:
         get_signature(function).bind(*args, **kwargs)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, Literal, Protocol, TypeVar
+from typing import Final, Literal, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -41,8 +41,6 @@ from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import Value
 
-T = TypeVar("T")
-Page = TypeVar("Page", bound=ChangePage | KeyPage)
 _Values = dict[str, Value | None]
 _IsTooOld = Callable[[str, Value | None], bool]
 
@@ -408,7 +406,7 @@ class NearCache:
                 memory.unversioned_changes += 1
                 memory.invalidate(key)
 
-    def track_page(self, steps: Steps[Page]) -> Steps[Page]:
+    def track_page[Page: ChangePage | KeyPage](self, steps: Steps[Page]) -> Steps[Page]:
         """Read a page of changes or keys, and let later reads see them.
 
         An application's watch often gets a change before the follower does. If the application then read the key and
@@ -426,7 +424,7 @@ class NearCache:
         """Return True if a key with this prefix can be in the near cache."""
         return prefix.startswith(self.prefixes) or any(own.startswith(prefix) for own in self.prefixes)
 
-    def track_prefix(self, prefix: str, steps: Steps[T], *, is_undo: bool = False) -> Steps[T]:
+    def track_prefix[T](self, prefix: str, steps: Steps[T], *, is_undo: bool = False) -> Steps[T]:
         """Run a deletion by prefix, and invalidate its keys, unless it was certainly not applied.
 
         For an undo, pass the prefix "" to invalidate all keys, because the responses to an undo name no prefix.

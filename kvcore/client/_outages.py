@@ -8,15 +8,13 @@ import logging
 import math
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from kvcore.client._responses import ReceivedResponse, is_foreign_outage, unexpected_response_error
 from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait, run_steps
 from kvcore.errors import UnavailableError
-
-T = TypeVar("T")
 
 FALLBACK_WAIT_S: Final = 1.0
 _MIN_OPEN_S: Final = 1.0
@@ -145,7 +143,7 @@ class TimeBudget:
         self._clock = clock
         self._breakers = breakers
 
-    def run(self, steps: Steps[T]) -> Steps[T]:
+    def run[T](self, steps: Steps[T]) -> Steps[T]:
         """Return the result of an operation, and shorten its steps to the remaining time.
 
         A step that does not fit fails with UnavailableError. The error is thrown into the operation, because only the

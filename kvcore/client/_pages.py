@@ -6,7 +6,6 @@ end of the item are the value.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 from msgspec import UNSET, Raw
@@ -16,9 +15,6 @@ from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_sta
 from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import EmbeddedValue
-
-Item = TypeVar("Item", bound=EmbeddedValue)
-Sized = TypeVar("Sized", bound=ListedKey | Change)
 
 
 class _UnparsedPage(msgspec.Struct):
@@ -39,19 +35,23 @@ def parse_change_page(response: ReceivedResponse) -> ChangePage:
     return replace(page, changes=_restore_white_space(page.changes, response))
 
 
-def _restore_white_space(items: Sequence[Sized], response: ReceivedResponse) -> Sequence[Sized]:
+def _restore_white_space[Sized: ListedKey | Change](
+    items: Sequence[Sized], response: ReceivedResponse
+) -> Sequence[Sized]:
     for item in items:
         if item.json_value is not UNSET and len(item.json_value) != item.size_bytes:
             return restore_values(items, [each.size_bytes or 0 for each in items], response)
     return items
 
 
-def restore_values(items: Sequence[Item], sizes: Sequence[int], response: ReceivedResponse) -> list[Item]:
+def restore_values[Item: EmbeddedValue](
+    items: Sequence[Item], sizes: Sequence[int], response: ReceivedResponse
+) -> list[Item]:
     """Return the items of a response with the exact bytes of their values. A size of 0 leaves its item as it is."""
-    return list(map(_restore_value, items, sizes, parse_json(response, _UnparsedPage).data))
+    return list(map(_restore_value, items, sizes, parse_json(response, _UnparsedPage).data, strict=True))
 
 
-def _restore_value(item: Item, size_bytes: int, text: Raw) -> Item:
+def _restore_value[Item: EmbeddedValue](item: Item, size_bytes: int, text: Raw) -> Item:
     if item.json_value is UNSET or size_bytes <= len(item.json_value):
         return item
 

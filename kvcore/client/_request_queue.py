@@ -96,7 +96,7 @@ class Group(msgspec.Struct, eq=False):
                 if len(results) < len(self._joins):  # some reads have shared an operation
                     by_key = dict(zip((operation.key for operation in self._operations), results, strict=True))
                     results = [by_key[join.operation.key] for join in self._joins]
-                return list(map(_get_reply, self._joins, results))
+                return list(map(_get_reply, self._joins, results, strict=True))
 
         if isinstance(reply, _InvalidBatchError):
             return [SEND_ALONE] * len(self.waiters)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -14,8 +14,6 @@ from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
-
-T = TypeVar("T")
 
 _ETAG: Final = re.compile(ETAG_PATTERN)
 _OUTAGE_STATUSES: Final = (404, 408, 429)
@@ -33,7 +31,7 @@ class ReceivedResponse(msgspec.Struct, frozen=True):
     endpoint: Endpoint
 
 
-def json_parser(type_: type[T]) -> Callable[[ReceivedResponse], T]:
+def json_parser[T](type_: type[T]) -> Callable[[ReceivedResponse], T]:
     """Return a function that returns the JSON body of a response, or raises the error in the response."""
 
     def parse(response: ReceivedResponse) -> T:
@@ -43,7 +41,7 @@ def json_parser(type_: type[T]) -> Callable[[ReceivedResponse], T]:
     return parse
 
 
-def parse_json(response: ReceivedResponse, type_: type[T]) -> T:
+def parse_json[T](response: ReceivedResponse, type_: type[T]) -> T:
     """Return the JSON body of a response.
 
     Raises:
@@ -51,7 +49,7 @@ def parse_json(response: ReceivedResponse, type_: type[T]) -> T:
     """
     try:
         return json_decoder(type_).decode(response.body)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise unexpected_response_error(response) from None
 
 
@@ -115,7 +113,7 @@ def _find_problem(response: ReceivedResponse) -> Problem | None:
 
     try:
         problem = json_decoder(Problem).decode(response.body)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     return problem if problem.type.startswith("/problems/") else None
 

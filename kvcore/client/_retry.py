@@ -17,7 +17,7 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from concurrent.futures import Future
 from functools import wraps
-from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Literal
 
 import msgspec
 
@@ -33,10 +33,6 @@ from kvcore.errors import (
 )
 from kvcore.model import LARGE_VALUE_BYTES, Ack
 from kvcore.wire.idempotency import RETRY_WINDOW_S
-
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 MAX_ATTEMPT_S: Final = 1e6
 """Sockets and timers refuse infinity, so no attempt waits longer than this."""
@@ -110,7 +106,7 @@ class RetryWindow:
         return RETRY_WINDOW_S - max(now - self._sent_at, time.time() - self._sent_at_unix_s)
 
 
-class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
+class Call[T](msgspec.Struct, frozen=True, kw_only=True):
     """A request. `parse` returns the result from the response, or raises the error in the response.
 
     `is_write`: the request can change something. `idempotent`: sending it twice has the same effect as sending it once.
@@ -122,7 +118,7 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
 
     method: str
     target: str
-    parse: Callable[[ReceivedResponse], T_co]
+    parse: Callable[[ReceivedResponse], T]
     headers: Mapping[str, str] = {}
     body: bytes | None = None
     is_write: bool = False
@@ -155,7 +151,7 @@ class Wait(msgspec.Struct, frozen=True):
     timeout_s: float
 
 
-Steps = Generator[Attempt | Wait | float, Any, T]
+type Steps[T] = Generator[Attempt | Wait | float, Any, T]
 """An operation without I/O. It yields an `Attempt`, a `Wait`, or a pause in seconds, and the client carries that out.
 
 The reply to an attempt is its response. If the attempt was joined with others, the reply is its result from the batch,
@@ -171,7 +167,7 @@ SEND_ALONE: Final = object()
 
 
 @types.coroutine
-def run_steps(steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
+def run_steps[T](steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
     """Carry out each step of an operation, and pass the reply or the error back to it. Return its result.
 
     `carry_out` returns a generator or a coroutine, whose result is the reply. This function waits the way that
@@ -277,7 +273,7 @@ class RetryState:
             raise error from error.__cause__
 
 
-def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | UnavailableError:
+def cover_attempts[T](result: T, *, is_write: bool, may_have_applied: bool) -> T | UnavailableError:
     """Return what to report for an operation, given the result or the error of its last attempt.
 
     `may_have_applied`: an earlier attempt of the operation has an unknown outcome.
@@ -326,7 +322,7 @@ class Retrier:
         """Start to count the attempts of a call and their time. `extra_s` extends the deadline."""
         return RetryState(call, self._retries, self._clock, extra_s, self._is_urgent)
 
-    def run(self, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
+    def run[T](self, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
         """Return the result of a call. Pass `attempts` to continue counting, or to look at the attempts afterwards.
 
         Raises:
@@ -349,7 +345,7 @@ class Retrier:
                 covered = cover_attempts(error, is_write=call.is_write, may_have_applied=attempts.may_have_applied)
                 raise covered from covered.__cause__
 
-    def run_part(self, call: Call[T], *, is_first: bool) -> Steps[T]:
+    def run_part[T](self, call: Call[T], *, is_first: bool) -> Steps[T]:
         """Return the result of one of the requests that make up a call.
 
         An earlier part counts as applied even if it has reported no change, because the change may have been made by
@@ -375,7 +371,7 @@ class Retrier:
         self._url_check = None
 
 
-def sync_method(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
+def sync_method[**P, T](operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
     """Return a method that runs an operation and waits for the result."""
 
     @wraps(operation)
@@ -386,7 +382,7 @@ def sync_method(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[
     return method
 
 
-def async_method(
+def async_method[**P, T](
     operation: Callable[Concatenate[Any, P], Steps[T]],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Return a coroutine method that runs an operation."""

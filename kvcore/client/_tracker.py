@@ -3,7 +3,7 @@
 from collections import OrderedDict, UserString
 from collections.abc import Sequence
 from threading import RLock
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.client._arguments import to_str
 from kvcore.client._batch_operations import Operation, Written
@@ -13,8 +13,6 @@ from kvcore.client._retry import Steps
 from kvcore.errors import ConditionFailedError, KvcoreError, UnavailableError, ValueGoneError
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
-
-T = TypeVar("T")
 
 _INTERRUPTED: Final = UnavailableError("the call was interrupted", outcome="unknown")
 
@@ -46,7 +44,7 @@ class Tracker:
                 if len(self._versions) > self._max_keys:
                     self._versions.popitem(last=False)
 
-    def track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool = True) -> Steps[T]:
+    def track[T](self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool = True) -> Steps[T]:
         """Run operations, and record their results. A write that may have been applied invalidates its key.
 
         `steps` returns a list of results, or the result of the only operation. `from_store` applies to the reads.
@@ -56,7 +54,7 @@ class Tracker:
             return self._run_and_record(operations, steps, from_store)
         return steps
 
-    def _run_and_record(self, operations: Sequence[Operation], steps: Steps[T], from_store: bool) -> Steps[T]:
+    def _run_and_record[T](self, operations: Sequence[Operation], steps: Steps[T], from_store: bool) -> Steps[T]:
         """Run the steps. However they end, report a result for each operation to the session and the near cache."""
         results: Sequence[object] = [_INTERRUPTED] * len(operations)
         try:

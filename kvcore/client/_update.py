@@ -45,7 +45,7 @@ def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -
         return decode_value(value.data, _choose_type(type_, default))
     except msgspec.ValidationError as error:
         raise msgspec.ValidationError(f"the value of {key!r} does not match the type: {error}") from error.__cause__
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise msgspec.DecodeError(f"the value of {key!r} is {value.media_type}, not JSON: read it with `get`") from None
 
 

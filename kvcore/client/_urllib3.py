@@ -120,7 +120,7 @@ class Urllib3Transport:
             for chunk in chunks:
                 limit_next_wait()
                 connection.sock.sendall(chunk)
-        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
+        except BrokenPipeError, ConnectionResetError, ssl.SSLEOFError:
             pass  # A node refuses a body that is too large without reading it. Its response can still be read.
 
     def _read_response(self, connection: _Connection, limit_next_wait: Callable[[], None]) -> ReceivedResponse:

@@ -44,7 +44,7 @@ _FOLLOWS_TIERS: Final = (
     " queue and the store."
 )
 
-# Since Python 3.14, annotations are evaluated on first use, when freezegun may have replaced the name `datetime`.
+# Annotations are evaluated on first use, when freezegun may have replaced the name `datetime`.
 # An alias is evaluated at once.
 _Timestamp = Annotated[datetime, Meta(tz=True)]
 

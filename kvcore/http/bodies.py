@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, Generic, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 from kvcore.config.settings import LimitSettings
 from kvcore.http.problems import BodyTooLargeError
@@ -17,10 +17,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.problems import ProblemName
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import parse_json
-
-T = TypeVar("T")
-Result = TypeVar("Result")
-Args = TypeVarTuple("Args")
 
 INLINE_PARSE_BYTES: Final = 32 * 1024
 """Parsing a longer body may take several milliseconds."""
@@ -39,7 +35,9 @@ class BodyParser:
         self._lock = asyncio.Lock()
         self._large_value_lock = asyncio.Lock()
 
-    async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
+    async def __call__[*Args, Result](
+        self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args
+    ) -> Result:
         """Return `parse(body, *args)`."""
         if len(body) < INLINE_PARSE_BYTES:
             return parse(body, *args)
@@ -49,7 +47,7 @@ class BodyParser:
             return await asyncio.to_thread(lambda: parse(body, *args))
 
 
-class Body(Generic[T]):
+class Body[T]:
     """A request body of the type `T` that is not read yet.
 
     Each method is for one kind of body, and has its own limit. All raise `BodyTooLargeError` beyond that limit, and
@@ -75,13 +73,13 @@ class Body(Generic[T]):
         validator = self._validator
         return await self._read(validator.limits.max_value_bytes, validator.value_limit_source, "value-too-large")
 
-    async def parse_envelope(self, parse: Callable[[bytes], Result]) -> Result:
+    async def parse_envelope[Result](self, parse: Callable[[bytes], Result]) -> Result:
         """Return `parse(body)` for a JSON body with one key and its value."""
         body = await self._read(body_limit(self._validator.limits), self._validator.value_limit_source)
         return await self.parser(parse, body)
 
     @asynccontextmanager
-    async def parse_many(
+    async def parse_many[*Args, Result](
         self, parse: Callable[[bytes, LimitSettings, *Args], Result], *args: *Args
     ) -> AsyncIterator[Result]:
         """Yield `parse(body, limits, *args)` for many operations or entries, once there is memory to parse them.

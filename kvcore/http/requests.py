@@ -5,7 +5,7 @@ from binascii import a2b_qp
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from litestar import Request
@@ -30,8 +30,6 @@ _MAX_UNCOUNTED_OBJECTS: Final = 20_000
 _OPERATION_BYTES: Final = 2048
 """The memory of an operation in progress, and of its result, without the key and the value."""
 
-T = TypeVar("T")
-Q = TypeVar("Q", bound=msgspec.Struct)
 AnyRequest = Request[Any, Any, Any]
 
 
@@ -43,7 +41,7 @@ _PLUS: Final = ord("+")
 _BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
-def parse_query(raw: bytes, schema: type[Q]) -> Q:
+def parse_query[Q: msgspec.Struct](raw: bytes, schema: type[Q]) -> Q:
     """Return a query string as a Struct.
 
     Raises:
@@ -227,7 +225,7 @@ def parse_patch(body: bytes) -> PatchData:
     return data
 
 
-def _decode(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def _decode[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Return the result of `decode_body`. The error for a likely mistake gets a hint."""
     try:
         return decode_body(body, decoder, max_depth)
@@ -251,7 +249,7 @@ def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
     return max_operations * _OPERATION_BYTES + wide_bytes
 
 
-def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:
+def decode_many[Q: msgspec.Struct](body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:
     """Decode a body into a Struct whose first field is a list of operations or entries.
 
     Raises:
@@ -306,7 +304,7 @@ def _check_count(count: int, name: str, limits: LimitSettings) -> None:
         )
 
 
-def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:
+def convert_many[T](name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:
     """Convert the operations or entries in the member `name` of a body.
 
     With `unique_keys`, only increments can share a key. Each has its own bounds, and they run in any order.

@@ -4,7 +4,7 @@ The service calls `finish` once for each item, as soon as the result is known. B
 the caller. The fast path overrides `finish` to respond at once, so that no request waits for a slower request.
 """
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -12,12 +12,10 @@ from kvcore.backends.operations import CacheStatus, Patch, ReadResult, Requester
 from kvcore.errors import KvcoreError
 from kvcore.model import ZERO, Entry, Mutation, Version
 
-Result = TypeVar("Result")
-
 _NOT_YET: Final[Any] = object()
 
 
-class Item(msgspec.Struct, Generic[Result], eq=False, kw_only=True):
+class Item[Result](msgspec.Struct, eq=False, kw_only=True):
     """What a client has asked for. `claimed_bytes` is the part of the memory claim that is for this item."""
 
     result: Result | KvcoreError = _NOT_YET

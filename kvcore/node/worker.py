@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.backends.queue import Channel, Delivery, Queue
 from kvcore.backends.store import Store
@@ -43,7 +43,6 @@ _BELOW_HORIZON_REASON: Final = (
     " The key may have been deleted since, so a replay must be forced"
 )
 
-T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
 
 
@@ -192,7 +191,9 @@ class Worker:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
-    async def _retry_until_available(self, call: Callable[[], Awaitable[T]], name: str, operation: RetryOperation) -> T:
+    async def _retry_until_available[T](
+        self, call: Callable[[], Awaitable[T]], name: str, operation: RetryOperation
+    ) -> T:
         """Repeat a call until it does not raise `UnavailableError`."""
         backoff = _Backoff(name, self._metrics.retries(operation))
         while True:

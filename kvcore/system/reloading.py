@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from kvcore.errors import SettingsError
@@ -14,13 +14,12 @@ from kvcore.system.environment import read_small_file
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _INTERVAL_S: Final = 1.0
 _in_use: Final[WeakSet[ReloadedFiles[Any]]] = WeakSet()
 
 
-class ReloadedFiles(Generic[T]):
+class ReloadedFiles[T]:
     """Holds the object that `load` builds from some files, such as a TLS context.
 
     `content` checks the files at most once a second. If one is missing or broken, the old content stays valid,
@@ -93,7 +92,7 @@ class ReloadedFiles(Generic[T]):
         return not self._problem
 
 
-class ReloadedFile(ReloadedFiles[T]):
+class ReloadedFile[T](ReloadedFiles[T]):
     """Holds the object that `parse` builds from the bytes of one file."""
 
     def __init__(
@@ -146,6 +145,6 @@ def _read_signature(path: str) -> tuple[int, ...] | None:
     """Return values that differ after every change of a file. None: it does not exist."""
     try:
         stat = Path(path).stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns

@@ -1,12 +1,9 @@
 """The signatures of functions that users have written."""
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
 
 
 def get_signature(
@@ -14,8 +11,8 @@ def get_signature(
 ) -> inspect.Signature:
     """Return what `inspect.signature` does, even if an annotation cannot be evaluated yet.
 
-    From Python 3.14 on, an unquoted annotation may name a later class or an import for type checkers (PEP 649). The
-    annotations are then strings or contain forward references, and `typing.get_type_hints` can resolve them later.
+    An unquoted annotation may name a later class or an import for type checkers (PEP 649). The annotations are then
+    strings or contain forward references, and `typing.get_type_hints` can resolve them later.
 
     Raises:
         TypeError: `function` is not callable, or Python cannot return its annotations in any format.
@@ -25,11 +22,8 @@ def get_signature(
     with suppress(Exception):  # an annotation can raise anything
         return inspect.signature(function, follow_wrapped=follow_wrapped, eval_str=eval_str)
 
-    if sys.version_info >= (3, 14):
-        # Prefer strings, because a forward reference stays unresolved inside an object such as `Validator(later)`.
-        try:
-            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
-        except TypeError:  # Python cannot turn an annotation with an f-string into a string
-            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    else:
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    # Prefer strings, because a forward reference stays unresolved inside an object such as `Validator(later)`.
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+    except TypeError:  # Python cannot turn an annotation with an f-string into a string
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import ClassVar, TypeVar, get_args
+from typing import ClassVar, get_args
 
 import msgspec
 import pytest
@@ -21,7 +21,6 @@ from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel, cancel_midway, eventually, time_limit
 
-T = TypeVar("T")
 Nodes = tuple[Queue, Queue]
 CHANNELS: tuple[Channel, ...] = get_args(Channel)
 
@@ -604,7 +603,7 @@ class QueueConformance(BackendConformance):
 
         await eventually(has_seen_all, timeout_s=self.timeout_s, what="the arrival of all confirmed messages")
 
-    async def _with_timeout(self, awaitable: Awaitable[T]) -> T:
+    async def _with_timeout[T](self, awaitable: Awaitable[T]) -> T:
         try:
             async with time_limit(self.timeout_s):
                 return await awaitable

@@ -1,14 +1,12 @@
 """What a test of a suite needs from the backend. Without that, the test is skipped, and the summary says so."""
 
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import pytest
 
 from kvcore.backends.capabilities import Capability
 from kvcore.testing.pytest_plugin import NOT_TESTED
-
-T = TypeVar("T")
 
 _SUBJECTS: Final = {
     Capability.DURABLE: "data that survives a restart",
@@ -23,7 +21,7 @@ _SUBJECTS: Final = {
 }
 
 
-def needs(*capabilities: Capability) -> Callable[[T], T]:
+def needs[T](*capabilities: Capability) -> Callable[[T], T]:
     """Declare the capabilities that a test needs, or that all tests of a class need."""
 
     def declare(target: Any) -> Any:

@@ -4,13 +4,10 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis.strategies import SearchStrategy
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 SWALLOWED: Final = "the backend has swallowed a cancellation, or hangs while it cleans up: let `CancelledError` pass"
 _RECANCEL_INTERVAL_S: Final = 0.1
@@ -21,7 +18,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-async def eventually(
+async def eventually[T](
     condition: Callable[[], Awaitable[T]], *, timeout_s: float = 60.0, what: str = "the condition"
 ) -> T:
     """Await `condition` repeatedly until it returns a true value, and return that.
@@ -38,7 +35,7 @@ async def eventually(
     return result
 
 
-async def read_all(read: Callable[[Sequence[K]], Awaitable[Sequence[T]]], keys: Sequence[K]) -> list[T]:
+async def read_all[K, T](read: Callable[[Sequence[K]], Awaitable[Sequence[T]]], keys: Sequence[K]) -> list[T]:
     """Read all keys with `Cache.read` or `Store.get`, which may return results for the first ones only."""
     results: list[T] = []
     while len(results) < len(keys):
@@ -143,7 +140,7 @@ def _end(task: asyncio.Task[Any]) -> None:
     task.cancel()
 
 
-async def for_all(strategy: SearchStrategy[T], check: Callable[[T], Awaitable[None]], *, examples: int) -> None:
+async def for_all[T](strategy: SearchStrategy[T], check: Callable[[T], Awaitable[None]], *, examples: int) -> None:
     """Await `check` with examples that Hypothesis draws; a failure is the smallest one found.
 
     Hypothesis is synchronous, and a backend belongs to the event loop in which it was opened. So Hypothesis runs in a
@@ -159,5 +156,5 @@ async def for_all(strategy: SearchStrategy[T], check: Callable[[T], Awaitable[No
     await asyncio.to_thread(run_example)
 
 
-async def _run_check(check: Callable[[T], Awaitable[None]], example: T) -> None:
+async def _run_check[T](check: Callable[[T], Awaitable[None]], example: T) -> None:
     await check(example)

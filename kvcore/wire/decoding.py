@@ -9,11 +9,10 @@ A finished decoder needs no lock.
 import os
 import threading
 from functools import lru_cache
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 import msgspec
 
-T = TypeVar("T")
 JsonDecoder = msgspec.json.Decoder
 
 _lock: Final = threading.RLock()
@@ -22,7 +21,7 @@ if hasattr(os, "register_at_fork"):  # a child must inherit neither a held lock 
 
 
 @overload
-def json_decoder(type_: type[T], **options: Any) -> JsonDecoder[T]: ...
+def json_decoder[T](type_: type[T], **options: Any) -> JsonDecoder[T]: ...
 @overload
 def json_decoder(type_: Any = ..., **options: Any) -> JsonDecoder[Any]: ...
 def json_decoder(type_: Any = Any, **options: Any) -> Any:
@@ -35,7 +34,7 @@ def json_decoder(type_: Any = Any, **options: Any) -> Any:
 
 
 @overload
-def msgpack_decoder(type_: type[T]) -> msgspec.msgpack.Decoder[T]: ...
+def msgpack_decoder[T](type_: type[T]) -> msgspec.msgpack.Decoder[T]: ...
 @overload
 def msgpack_decoder(type_: Any) -> msgspec.msgpack.Decoder[Any]: ...
 def msgpack_decoder(type_: Any) -> Any:
@@ -44,7 +43,7 @@ def msgpack_decoder(type_: Any) -> Any:
 
 
 @overload
-def convert(document: object, type_: type[T], *, strict: bool = ..., dec_hook: Any = ...) -> T: ...
+def convert[T](document: object, type_: type[T], *, strict: bool = ..., dec_hook: Any = ...) -> T: ...
 @overload
 def convert(document: object, type_: Any, *, strict: bool = ..., dec_hook: Any = ...) -> Any: ...
 def convert(document: object, type_: Any, *, strict: bool = True, dec_hook: Any = None) -> Any:

@@ -4,15 +4,13 @@ Also the parts that other requests and responses share.
 """
 
 from datetime import datetime
-from typing import Annotated, Any, Final, Generic, Literal, TypeVar, overload
+from typing import Annotated, Any, Final, Literal, overload
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 from kvcore.wire.records import decode_value
-
-T = TypeVar("T")
 
 # --- members ----------------------------------------------------------------------------------------------------------
 
@@ -59,7 +57,7 @@ ExpiresAt = Annotated[
 ]
 
 
-class Data(msgspec.Struct, Generic[T], frozen=True):
+class Data[T](msgspec.Struct, frozen=True):
     """The envelope of a response."""
 
     data: T
@@ -92,7 +90,7 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
         return self.data.decode()
 
     @overload
-    def json(self, type: type[T]) -> T: ...
+    def json[T](self, type: type[T]) -> T: ...
     @overload
     def json(self, type: Any = ...) -> Any: ...
     def json(self, type: Any = Any) -> Any:  # noqa: A002 - as in msgspec

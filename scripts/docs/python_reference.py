@@ -78,7 +78,7 @@ _UNEXPORTED_RESULTS: Final = {"load_settings": (ResolvedSettings, PluginRegistry
 """The classes that a function of `kvcore.plugin` returns, but that a plugin does not import."""
 _FIRST_NAMES: Final = ("Client", "AsyncClient", "Memoized", "Retries", "Value")
 _PUBLIC_RESULTS: Final = {
-    "Done_co": "None",  # `Memoized` of a sync function
+    "Done": "None",  # `Memoized` of a sync function
     "KeyPage": "Page",
     "MemoizeDecorator": "Callable[[Callable], Memoized]",
 }
@@ -197,10 +197,16 @@ def _quote(module: str, name: str) -> list[str]:
     return list(_quote_module(f"{module}.{name}", heading=f"#### {name}."))
 
 
+def _format_name(definition: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    parameters = ", ".join(map(ast.unparse, definition.type_params))
+    return f"{definition.name}[{parameters}]" if parameters else definition.name
+
+
 def _quote_class(class_: ast.ClassDef) -> Iterator[str]:
     bases = [ast.unparse(base) for base in class_.bases]
     bases += [ast.unparse(keyword) for keyword in class_.keywords if keyword.arg == "kw_only"]
-    lines = [f"class {class_.name}({', '.join(bases)}):" if bases else f"class {class_.name}:"]
+    title = _format_name(class_)
+    lines = [f"class {title}({', '.join(bases)}):" if bases else f"class {title}:"]
     for statement in class_.body[1:]:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and not ast.unparse(statement).startswith("_"):
             lines.append(f"    {ast.unparse(statement)}")
@@ -225,9 +231,10 @@ def _quote_function(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterato
     keyword = "async def" if isinstance(function, ast.AsyncFunctionDef) else "def"
     parameters = ast.unparse(function.args).replace("=", " = ")
     result = ast.unparse(function.returns) if function.returns else "None"
-    if len(function.name + parameters + result) > _LINE_WIDTH - len("async def () -> "):
+    name = _format_name(function)
+    if len(name + parameters + result) > _LINE_WIDTH - len("async def () -> "):
         parameters = "\n    " + re.sub(r", (?=\*|\w+:)", ",\n    ", parameters) + ",\n"
-    lines.append(f"{keyword} {function.name}({parameters}) -> {result}")
+    lines.append(f"{keyword} {name}({parameters}) -> {result}")
 
     yield "\n".join(["```python", *lines, "```"])
     yield from _format_text(ast.get_docstring(function))

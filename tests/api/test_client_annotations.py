@@ -16,7 +16,6 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import Client, _memo_results
-from tests.support.annotations import FUTURE_IMPORT, USUAL_HEADER
 
 APPLICATION = """
 import asyncio, functools, sys, xml
@@ -97,7 +96,7 @@ class User:
     def as_list_of_self(self) -> list[Self] | None:
         return [self]
 
-    def as_user(self) -> "User":
+    def as_user(self) -> User:
         return self
 
 
@@ -116,9 +115,9 @@ def test_unquoted_annotations_work_as_with_the_future_import(embedded: NodeProce
         environment = os.environ | {"KVCORE_URL": embedded.url}
         return subprocess.check_output([sys.executable, program], env=environment, text=True, timeout=100).split()
 
-    assert list_calls(USUAL_HEADER) == ["search", "list", "page", "wrapped", "parse", "fetch"]
-    assert list_calls(USUAL_HEADER) == []
-    assert list_calls(FUTURE_IMPORT) == []
+    assert list_calls("") == ["search", "list", "page", "wrapped", "parse", "fetch"]
+    assert list_calls("") == []
+    assert list_calls("from __future__ import annotations") == []
 
 
 def test_a_result_keeps_a_local_class(embedded: NodeProcess, key: str) -> None:
@@ -191,7 +190,7 @@ def test_a_partial_keeps_its_return_type(embedded: NodeProcess, key: str) -> Non
     """The type is resolved in the module of the function."""
     prices = [Decimal("19.90")]
 
-    def find_price(tenant: str, product: str) -> "Decimal":
+    def find_price(tenant: str, product: str) -> Decimal:
         return prices.pop()
 
     with Client(embedded.url) as client:

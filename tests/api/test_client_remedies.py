@@ -50,7 +50,7 @@ class Team(Base):
 
     __tablename__ = "team"
     id: Mapped[int] = mapped_column(primary_key=True)
-    players: Mapped[list["Player"]] = relationship(back_populates="team")
+    players: Mapped[list[Player]] = relationship(back_populates="team")
 
 
 class Player(Base):

@@ -14,12 +14,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from kvcore.errors import UnavailableError
 from kvcore.model import Ack
-
-T = TypeVar("T")
 
 HISTORY_PREFIX: Final = "history/"
 _VERSIONS: Final = 10
@@ -209,7 +207,7 @@ def _check_versions(writes: Sequence[_Write], versions: Sequence[tuple[str, byte
     return next((name for name, holds in rules.items() if not holds), "")
 
 
-async def _retry(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](attempt: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await attempt()

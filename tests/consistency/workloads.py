@@ -93,7 +93,7 @@ class WriteSkew(Workload):
         number = max(snapshot.numbers) + 1
         if all(snapshot.numbers):
             self._pair = max(self._pair, pair + 1)
-        checks = map(Check, keys, map(unchanged, snapshot.versions))
+        checks = map(Check, keys, map(unchanged, snapshot.versions), strict=True)
         if (await self._client.run("checked writes", [*checks, Write(keys[0], b"%d" % number)])).is_ok:
             self._writers[pair, number].add(keys[0])
 

@@ -235,9 +235,8 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     lines = "".join(re.findall(r"```(?:console|sh)\n(.*?)```", readme, re.DOTALL)).splitlines()
     spans = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", readme, flags=re.DOTALL))
     commands = [*lines, *(span for span in spans if " " in span)]
-    prerequisites = "sudo apt install python3-venv curl"
     programs = {"./start.sh", "./test.sh", ".venv/bin/pip", "curl", "docker"}
-    assert [command for command in commands if command.split()[0] not in programs] == [prerequisites]
+    assert [command for command in commands if command.split()[0] not in programs] == []
 
 
 def test_the_tests_that_prove_the_requirements_exist() -> None:
@@ -338,7 +337,7 @@ def test_a_guide_warns_of_a_limit_of_privacy(name: str, warning: str) -> None:
         ("deploy/monitoring/README.md", "both the nodes and the workers"),
         ("docs/deploy/bare-machines.md", "ReadWritePaths=-/backup\\n"),
         ("docs/deploy/bare-machines.md", "After=network-online.target\\nWants=network-online.target"),
-        ("docs/deploy/bare-machines.md", "apt-get install --yes python3-venv nginx-light\npython3 -m venv"),
+        ("docs/deploy/bare-machines.md", "apt-get install --yes nginx-light\npython3.15 -m venv"),
         ("docs/deploy/bare-machines.md", "systemctl start kvcore-migrate\nkvctl doctor"),
         ("docs/deploy/bare-machines.md", "journalctl -u"),
         ("docs/deploy/tls.md", "cannot see when the certificates of NGINX"),

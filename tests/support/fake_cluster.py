@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,8 +24,6 @@ from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from kvcore.node.writes.requests import RestoreStatus
 from tests.support.fakes import FakeCache, FakeQueue, FakeStore, Fault, loop_ms
-
-T = TypeVar("T")
 
 
 def make_settings(**overrides: Any) -> Settings:
@@ -75,7 +73,7 @@ class SingleKeyService:
         return _unwrap_single(await self.batch.restore({key: entry}))
 
 
-def _unwrap_single(results: Sequence[T | KvcoreError]) -> T:
+def _unwrap_single[T](results: Sequence[T | KvcoreError]) -> T:
     (result,) = results
     return unwrap(result)
 

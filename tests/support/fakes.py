@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import ClassVar, Final, Literal, NoReturn, TypeVar
+from typing import ClassVar, Final, Literal, NoReturn
 
 from msgspec.structs import replace
 
@@ -37,8 +37,6 @@ from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transact
 from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
-T = TypeVar("T")
-
 EPOCH_MS: Final = 1_700_000_000_000
 
 Fault = Literal["before", "after", "hang", "hang after", "full", "bug"]
@@ -66,7 +64,7 @@ class Faults:
         self._healed.set()
         self._healed = asyncio.Event()
 
-    async def call(self, name: str, operation: Callable[[], T]) -> T:
+    async def call[T](self, name: str, operation: Callable[[], T]) -> T:
         """Run an operation, with the next fault."""
         self.calls[name] += 1
         fault = self.planned.popleft() if self.planned else self.always
@@ -285,7 +283,7 @@ class FakeQueue(Queue, QueueAdministration):
         if channel == "writes":
             self._held.append(unacked)
 
-        async def deliveries() -> AsyncGenerator[FakeDelivery, None]:
+        async def deliveries() -> AsyncGenerator[FakeDelivery]:
             while True:
                 while not self.waiting[channel]:
                     self._arrived.clear()

@@ -22,7 +22,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Generator
-from typing import Final, NoReturn, TypeVar, cast
+from typing import Final, NoReturn, cast
 
 import pytest
 
@@ -37,8 +37,6 @@ from deploy.servers import (
     ServerProcess,
     database_class,
 )
-
-T = TypeVar("T")
 
 _GROUPS = pytest.StashKey[dict[str, ServerGroup]]()
 _VERSIONS = pytest.StashKey[list[str]]()
@@ -111,7 +109,7 @@ def require_tool(name: str) -> str:
     return path
 
 
-def required(factory: Callable[[], T]) -> T:
+def required[T](factory: Callable[[], T]) -> T:
     """Return the server that `factory` creates. If its program is missing, skip the test, or fail it if `CI` is set."""
     try:
         return factory()

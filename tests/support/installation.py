@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 from tests.support.fixtures import skip_or_fail
 
 ROOT = Path(__file__).parents[2]
-TESTED_PYTHONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+(TESTED_PYTHON,) = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 PINNED = f"--constraint={ROOT / 'constraints.txt'}"
 EDITOR = "kvcore/http/static/codemirror"
 

@@ -18,14 +18,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from kvcore.backends.factory import BackendFactory
-
-T = TypeVar("T", bound=type[Any])
 
 
 def plant(variant: type[Any], factory: BackendFactory[Any]) -> BackendFactory[Any]:
@@ -40,7 +38,7 @@ def plant(variant: type[Any], factory: BackendFactory[Any]) -> BackendFactory[An
     return replace(factory, backend=variant, open=open_variant)
 
 
-def must_fail(test_name: str, message: str) -> Callable[[T], T]:
+def must_fail[T: type[Any]](test_name: str, message: str) -> Callable[[T], T]:
     """Reduce a suite to one test, which passes only if each of its cases fails with this message."""
 
     def reduce(suite: T) -> T:

@@ -29,7 +29,6 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
-from tests.support.annotations import USUAL_HEADER
 from tests.support.fake_plugins import FakeSettings, fake_plugins
 
 
@@ -351,7 +350,7 @@ def test_hooks_and_commands_can_have_unquoted_annotations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, help_text: str
 ) -> None:
     """The annotations name later classes and imports for type checkers."""
-    (tmp_path / f"{module}.py").write_text(USUAL_HEADER + ANNOTATED_PLUGIN.replace("HELP", help_text))
+    (tmp_path / f"{module}.py").write_text(ANNOTATED_PLUGIN.replace("HELP", help_text))
     monkeypatch.syspath_prepend(tmp_path)
 
     plugins = load_plugins([EntryPoint("annotated", module, GROUP)])

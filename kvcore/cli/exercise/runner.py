@@ -65,7 +65,7 @@ def exercise(client: Client, parent: str, report: Callable[[StepFinding], None])
         for number, (name, step) in enumerate(STEPS.items(), 1):
             sandbox = Sandbox(client, limits, f"{prefix}{number}/", used_keys)
             report(_run_step(name, partial(step, client, sandbox)))
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         print_message("interrupted: the self-test is incomplete, and now cleans up")
         raise
     finally:

@@ -148,7 +148,7 @@ def read_members(entry: str) -> Members:
     """Return the members of an entry by their names in lower case, or none if it is not an object."""
     try:
         return _to_lower_case(_decode_members(entry))
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return {}
 
 

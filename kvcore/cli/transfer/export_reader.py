@@ -146,7 +146,7 @@ class ExportReader:
             # listed without its value. If even that fails, the listing itself is damaged, and the export cannot go on.
             try:
                 page = self._client.page(self._progress.prefix, values=limit > 1, limit=limit, cursor=cursor)
-            except (UnreadableValueError, KeyTooLongError):  # a key can be older than a lowered limit
+            except UnreadableValueError, KeyTooLongError:  # a key can be older than a lowered limit
                 if limit == 1:
                     raise
                 limit //= 2

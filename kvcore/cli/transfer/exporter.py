@@ -5,6 +5,7 @@ import io
 import os
 import time
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
@@ -16,7 +17,6 @@ from kvcore.cli._output import print_message
 from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.changed_keys import ChangedKeys
 from kvcore.cli.transfer.export_reader import ExportReader, ExportSummary, Progress, ProgressCallback
-from kvcore.cli.transfer.reader import zstd
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.client import Client
 from kvcore.errors import CursorExpiredError, SettingsError

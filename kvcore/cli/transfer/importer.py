@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 import msgspec
 
@@ -27,8 +27,6 @@ from kvcore.cli.transfer.writer import BatchWriter, Result
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, without_frames
 from kvcore.wire.decoding import convert, json_decoder
 
-Origin = TypeVar("Origin")
-
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
 _MAX_CONCURRENT_BATCHES: Final = 3
@@ -39,7 +37,7 @@ _FORMS: Final = (
     " that maps keys to values, use `jq to_entries`"
 )
 
-Batch = list[tuple[Origin, ImportItem | Result]]
+type Batch[Origin] = list[tuple[Origin, ImportItem | Result]]
 """Records of a file or names in Redis, each with the item to send, or with its result if there is nothing to send."""
 
 
@@ -120,7 +118,7 @@ class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     store: StoreAddress = StoreAddress()
 
 
-def write_batches(
+def write_batches[Origin](
     batches: Iterable[Batch[Origin]],
     write: BatchWriter,
     summary: ImportSummary,

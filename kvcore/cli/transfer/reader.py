@@ -7,14 +7,14 @@ import gzip
 import io
 import json
 import re
-import sys
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from functools import cached_property
 from itertools import count
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Any, Final, Self, TypeAlias, cast
+from typing import IO, Any, Final, Self, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -22,11 +22,6 @@ from msgspec.structs import replace
 from kvcore.cli.files import is_stream, open_stdin
 from kvcore.errors import SettingsError
 from kvcore.system.environment import NOT_UTF8
-
-if sys.version_info >= (3, 14):
-    from compression import zstd as zstd
-else:
-    from backports import zstd as zstd
 
 MIN_RECORD_CHARS: Final = 8 << 20
 """An entry of this length is read whatever the node's limit is, so that it can be kept as a failed entry."""
@@ -66,7 +61,7 @@ _UNTIL_BRACKET: Final = re.compile(rf"(?:{_FLAT}|\[(?:{_FLAT})*+\]|\{{(?:{_FLAT}
 _CLOSING_BRACKETS: Final = {"{": "}", "[": "]"}
 _decoder: Final = json.JSONDecoder()
 
-TextStream: TypeAlias = "io.TextIOWrapper[Any]"
+type TextStream = io.TextIOWrapper[Any]
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -268,7 +263,7 @@ def _read_elements(source: Source, buffer: str, *, in_array: bool, head: str = "
 
         try:
             end = _decoder.raw_decode(buffer, position)[1]
-        except (ValueError, RecursionError):  # the value is invalid, or goes on beyond the buffer
+        except ValueError, RecursionError:  # the value is invalid, or goes on beyond the buffer
             record, buffer = _read_by_brackets(source, buffer[position:], number)
             position = 0
             yield record

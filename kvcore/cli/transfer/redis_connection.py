@@ -46,7 +46,7 @@ class RedisConnection:
             self.name, connection_class, options = _parse_url(url)
             # Servers before Redis 6 speak only protocol 2.
             self._connection = connection_class(**options, protocol=2, socket_connect_timeout=10, socket_timeout=30)
-        except (ValueError, redis.RedisError):
+        except ValueError, redis.RedisError:
             raise SettingsError(_INVALID_URL) from None  # the error could quote a part of the password
         self.database: int = options["db"]
 

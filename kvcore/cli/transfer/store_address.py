@@ -13,7 +13,7 @@ class StoreAddress(msgspec.Struct, frozen=True):
     url: str = ""
     store_id: str | None = None
 
-    def check_same(self, saved: "StoreAddress", progress_path: Path) -> None:
+    def check_same(self, saved: StoreAddress, progress_path: Path) -> None:
         """Raise SettingsError unless this is the store of the saved progress. Without both ids, the URLs decide."""
         has_ids = self.store_id and saved.store_id
         if has_ids and self.store_id != saved.store_id:

@@ -136,7 +136,7 @@ class ItemWriter:
                 for failure in error.operations:
                     outcomes[failure.key] = ConditionFailedError("the key exists", version=failure.version)
                 continue
-            except (RequestError, ForbiddenError, UnreadableValueError):
+            except RequestError, ForbiddenError, UnreadableValueError:
                 results = self._send_batch([replace(put, idempotency_key=generate_idempotency_key()) for put in puts])
 
             for put, result in zip(puts, results, strict=True):
@@ -192,7 +192,7 @@ class Comparison:
         """Read the keys in a transaction, because it reads the store, and the node limits its size."""
         try:
             values = self._client.transaction(Get(item.key) for item in items)
-        except (RequestError, UnreadableValueError):  # the values are too large together, or one is damaged
+        except RequestError, UnreadableValueError:  # the values are too large together, or one is damaged
             if len(items) == 1:
                 return ["exists"]
             middle = len(items) // 2
@@ -271,5 +271,5 @@ def _is_same_json(first: bytes, second: bytes) -> bool:
     parse = partial(json.loads, parse_int=str.encode, parse_float=str.encode)
     try:
         return bool(parse(first) == parse(second))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.client._arguments import build_headers, to_str
 from kvcore.client._batch_operations import Written
@@ -13,13 +13,11 @@ from kvcore.model import JSON
 from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import WriteResponse
 
-T = TypeVar("T")
-
 _MAX_JOINED_BODY_BYTES: Final = 16 << 10
 """A larger write gains nothing from a batch."""
 
 
-def build_write(
+def build_write[T](
     method: str,
     target: str,
     parse: Callable[[ReceivedResponse], T],

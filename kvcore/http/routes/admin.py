@@ -162,7 +162,7 @@ class MaintenanceController(AdminController):
         async with body.parse_many(_parse_entries) as entries:
             with audit_log(grant, "restore entries") as audit:
                 statuses = await service.restore(entries, caller=grant.name)
-                results = list(map(_restore_result, entries, statuses))
+                results = list(map(_restore_result, entries, statuses, strict=True))
                 audit.result = _summarize(results)
         return wire.RestoreResults(results)
 

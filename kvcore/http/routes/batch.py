@@ -161,7 +161,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
         """Return the response to a transaction, and count its operations if it has committed."""
         if isinstance(result, KvcoreError):
             return problem_response(result)
-        return self._respond(operations, list(map(_build_result, operations, result)))
+        return self._respond(operations, list(map(_build_result, operations, result, strict=True)))
 
     async def run_independently(self, operations: Sequence[TransactionOperation], headers: RawHeaders) -> Response:
         """Run a batch that is not atomic, with one call to the service for each kind of operation."""
@@ -203,7 +203,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             results[index] = result.entry if type(result) is ReadResult else result
 
         refusal = _refuse_without_memory(results)
-        return refusal or self._respond(operations, list(map(_build_result, operations, results)))
+        return refusal or self._respond(operations, list(map(_build_result, operations, results, strict=True)))
 
     def _authorize(self, operation: TransactionOperation) -> None:
         kind = type(operation)

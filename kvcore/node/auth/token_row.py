@@ -53,7 +53,7 @@ def decode_row(entry: Entry | None) -> TokenRow:
 
     try:
         return TokenRow(entry.version, msgpack_decoder(tuple[TokenRecord, ...]).decode(entry.value or b""))
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return TokenRow(entry.version, damage="their row has an unknown format")
 
 

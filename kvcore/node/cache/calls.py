@@ -21,7 +21,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from msgspec.structs import replace
 
@@ -43,9 +43,6 @@ BACKGROUND_DEADLINE_S: Final = 1.0
 _MAX_STALL_S: Final = 1.0
 """No request waits longer for a silent cache, however long its own deadline is."""
 
-ItemT = TypeVar("ItemT")
-Result = TypeVar("Result")
-
 
 class CacheCalls:
     """Guards the calls that requests make to the cache.
@@ -66,7 +63,7 @@ class CacheCalls:
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
         self._read = tier.guarded("read", tier.backend.read)
 
-    def with_patience(
+    def with_patience[ItemT, Result](
         self,
         operation: str,
         call: BulkCall[ItemT, Result],

@@ -383,7 +383,7 @@ class Invalidator:
         while not is_overdue:
             try:
                 position = await self._repair(log, checkpoint, watermarks)
-            except (RequestError, CursorExpiredError):  # the log does not continue from the checkpoint
+            except RequestError, CursorExpiredError:  # the log does not continue from the checkpoint
                 break
 
             # Read the clock before the compare-and-set. A process that is overdue only because it was paused then

@@ -139,7 +139,7 @@ class Feed:
             UnavailableError: the store does not respond.
         """
         watermarks = await self._log.watermarks()
-        numbers = tuple(map(min, position.numbers, watermarks.numbers))
+        numbers = tuple(map(min, position.numbers, watermarks.numbers, strict=False))
         moved = await self._log.position(HighWatermarks(epoch=watermarks.epoch, numbers=numbers))
         return moved._replace(partial=position.partial) if moved.numbers == position.numbers else moved
 

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import takewhile
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -52,8 +52,6 @@ _SKIP_S: Final = 0.25
 _DEADLINES_PER_SNAPSHOT: Final = 3
 """A snapshot gets the time of three calls, because it reads headers, records and entries."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 _Get = Callable[[Sequence[str]], Awaitable[Sequence[Entry | None]]]
 
 
@@ -296,7 +294,7 @@ def _is_newer(entry: Entry, version: Version) -> bool:
     return entry.version > version and not is_damaged(entry)
 
 
-def _remember(
+def _remember[K, V](
     fetch: Callable[[Sequence[K]], Awaitable[Sequence[V]]],
 ) -> Callable[[Sequence[K]], Awaitable[Sequence[V]]]:
     """Return a bulk call that fetches each item only once. Like `fetch`, it may answer for only the first items."""

@@ -7,16 +7,13 @@ import mmap
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from kvcore.node.auth.usage import TokenCounts
 from kvcore.node.metrics.families import Metrics
 from kvcore.wire.cluster import ProcessMetrics
-
-K = TypeVar("K")
-N = TypeVar("N", int, float)
 
 REQUEST_KINDS: Final = {
     "reads": ("getValue", "getRawValue", "getRawValueByQuery", "getVersion"),
@@ -123,7 +120,7 @@ def _is_error(operation: str, status: str) -> bool:
     return is_for_keys and status >= "500" and status != "501"
 
 
-def add_up(tables: Iterable[Mapping[K, N]]) -> dict[K, N]:
+def add_up[K, N: (int, float)](tables: Iterable[Mapping[K, N]]) -> dict[K, N]:
     """Return one table with the sum of the values for each key."""
     total: dict[K, N] = {}
     for table in tables:

@@ -1,7 +1,7 @@
 """What a transaction reads and writes: keys, and the *rows* that hold the history. This module does no I/O."""
 
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -10,8 +10,6 @@ from kvcore.backends.wrapper import find_unreadable
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version
 from kvcore.node.clock import HybridClock
 from kvcore.wire.decoding import msgpack_decoder
-
-T = TypeVar("T")
 
 _ROW_BYTES: Final = 128
 """About what a store needs for a row, besides its name and value."""
@@ -50,7 +48,7 @@ class SnapshotReader:
             raise error
         return entry.value
 
-    def read(self, name: str, type_: type[T]) -> T | None:
+    def read[T](self, name: str, type_: type[T]) -> T | None:
         """Return the decoded content of a row, or None if it does not exist. May raise `UnreadableValueError`."""
         value = self.value(name)
         return None if value is None else msgpack_decoder(type_).decode(value)

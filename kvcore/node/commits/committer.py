@@ -9,7 +9,7 @@ The caller only decides what to write. `Committer.commit` does what must happen 
 """
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -37,15 +37,15 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.apply import WriteObserver
 
-T = TypeVar("T")
-
 _MAX_ROWS: Final = 2000
 """An ordinary commit locks about this many rows of versions at most."""
 _LIST_BYTES: Final = 96 << 10
 """Enough for the longest key and its list of versions, which do not count towards what a request may read."""
 
 
-class _Decision(msgspec.Struct, Generic[T]):
+class _Decision[T](
+    msgspec.Struct,
+):
     """Turns a snapshot into a commit. `Store.transact` returns nothing, so this keeps the outcome for the caller.
 
     After a timeout, a store may still call `decide` from another thread. If the client was told "not-applied" and has
@@ -120,7 +120,7 @@ class Committer:
         """Return the keys that keep their versions."""
         return list(filter(self._history.covers, keys)) if self._history.prefixes else []
 
-    async def commit(
+    async def commit[T](
         self,
         transaction: Transaction,
         fill: Callable[[CommitBuilder], T],

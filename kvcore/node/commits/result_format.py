@@ -116,7 +116,7 @@ def erase_from_result(data: bytes, text: str, *, is_prefix: bool) -> bytes | Non
         return _ERASED_RESULT
     try:
         saved = decode_saved(memoryview(data)[FINGERPRINT_BYTES:])
-    except (msgspec.DecodeError, UnicodeError, zlib.error):
+    except msgspec.DecodeError, UnicodeError, zlib.error:
         return _ERASED_RESULT
 
     erased_head = text.encode() if is_prefix else f"{text}\0".encode()

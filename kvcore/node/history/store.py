@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.store import Store
@@ -18,8 +18,6 @@ from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S
 from kvcore.system.page_size import PageSize
-
-T = TypeVar("T")
 
 _ANY_SIZE: Final = 1 << 40
 
@@ -60,7 +58,7 @@ class HistoryStore:
         # A dry run is a read-only transaction, so it locks and commits nothing.
         return await self.commit(lambda builder: builder, read_values=names, lock_rows=without_values, is_dry_run=True)
 
-    async def commit(
+    async def commit[T](
         self,
         fill: Callable[[CommitBuilder], T],
         *,

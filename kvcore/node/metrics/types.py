@@ -13,7 +13,7 @@ import itertools
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Generic, Literal, NamedTuple, Protocol, Self, TypeVar
+from typing import Literal, NamedTuple, Protocol, Self
 
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
@@ -117,9 +117,6 @@ class Histogram:
         yield "_sum", {}, self._sum
 
 
-C = TypeVar("C", bound=Child)
-
-
 class MetricInfo(NamedTuple):
     """The description of a metric, from which the reference page is generated."""
 
@@ -129,7 +126,7 @@ class MetricInfo(NamedTuple):
     description: str
 
 
-class MetricFamily(Generic[C]):
+class MetricFamily[C: Child]:
     """A metric, with a value for each combination of its labels."""
 
     def __init__(self, info: MetricInfo, factory: Callable[[], C]) -> None:

@@ -14,7 +14,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from itertools import repeat, takewhile
 from operator import attrgetter
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -32,9 +32,6 @@ _WAKE_BATCH_SIZE: Final = 100
 _PENDING: Final[Any] = object()
 _get_argument: Final = attrgetter("argument")
 _get_item_and_reply: Final = attrgetter("item", "reply")
-
-ItemT = TypeVar("ItemT")
-Reply = TypeVar("Reply")
 
 
 class BatcherFullError(OverloadedError):
@@ -109,7 +106,7 @@ class _WaitingTask:
         return list(map(_get_item_and_reply, ready))
 
 
-class Batcher(Generic[ItemT, Reply]):
+class Batcher[ItemT, Reply]:
     """Passes the items of many tasks, the *waiters*, to `call` together, in their order and in a task of its own.
 
     A waiter that leaves never cancels a bulk call. Its items are left out of further calls.
@@ -192,7 +189,7 @@ class Batcher(Generic[ItemT, Reply]):
         check_reply: Callable[[Reply], None] | None = None,
         *,
         inline: bool = False,
-    ) -> AsyncGenerator[list[tuple[ItemT, Reply | KvcoreError]], None]:
+    ) -> AsyncGenerator[list[tuple[ItemT, Reply | KvcoreError]]]:
         """Like `send`, but yield the replies after each bulk call, so that large values do not pile up.
 
         Args:

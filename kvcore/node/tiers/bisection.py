@@ -7,7 +7,7 @@ harmless item. If the probe fails too, the whole backend is broken, and the call
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvcore.errors import (
     BackendError,
@@ -24,11 +24,10 @@ PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
 _MAX_FAILED_CALLS: Final = 24
 """After so many failed calls, the backend counts as broken. They suffice to find two bad items among a thousand."""
 
-ItemT = TypeVar("ItemT")
-Result = TypeVar("Result")
 
-
-class FailedCall(NamedTuple, Generic[ItemT]):
+class FailedCall[ItemT](
+    NamedTuple,
+):
     """A bulk call that has failed. `failed_calls` also counts the earlier calls of the same bisection."""
 
     items: Sequence[ItemT]
@@ -43,12 +42,12 @@ class Resend(Enum):
     IN_HALVES = auto()
 
 
-BulkCall = Callable[[Sequence[ItemT]], Awaitable[Sequence[Result]]]
-Recover = Callable[[FailedCall[ItemT]], Awaitable[Sequence[Result] | Resend]]
+type BulkCall[ItemT, Result] = Callable[[Sequence[ItemT]], Awaitable[Sequence[Result]]]
+type Recover[ItemT, Result] = Callable[[FailedCall[ItemT]], Awaitable[Sequence[Result] | Resend]]
 """Returns the results of the failed items, or says how to try them again. If it raises an error, the bisection ends."""
 
 
-async def bisect(
+async def bisect[ItemT, Result](
     call: BulkCall[ItemT, Result], failure: FailedCall[ItemT], recover: Recover[ItemT, Result]
 ) -> list[Result]:
     """Return the results for the items of a failed call. Like the call, this may return only the first results."""
@@ -96,7 +95,7 @@ async def split_on_damage(failure: FailedCall[Any]) -> Sequence[KvcoreError] | R
     return [copy_error(error) for _ in items]
 
 
-async def probe(call: BulkCall[ItemT, Any], harmless_item: ItemT) -> None:
+async def probe[ItemT](call: BulkCall[ItemT, Any], harmless_item: ItemT) -> None:
     """Raise `UnavailableError` if a call fails even for a harmless item."""
     try:
         await call([harmless_item])

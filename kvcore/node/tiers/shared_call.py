@@ -4,11 +4,9 @@ import asyncio
 import contextvars
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvcore.errors import UnavailableError, copy_error
-
-T = TypeVar("T")
 
 _WAIT_S: Final = 0.5
 """How long `latest` waits for a call if the previous result is recent."""
@@ -18,7 +16,7 @@ _RECENT_S: Final = 5.0
 """A result counts as recent until it is this much older than the interval that the caller asks for."""
 
 
-class SharedCall(Generic[T]):
+class SharedCall[T]:
     """Runs a call on demand, one at a time. The methods differ in how old a result may be.
 
     A caller that stops waiting does not cancel the call, because a cancellation can make a backend drop connections
@@ -118,7 +116,7 @@ class SharedCall(Generic[T]):
         return result
 
 
-async def _wait_for_result(task: asyncio.Task[T | UnavailableError]) -> T | UnavailableError:
+async def _wait_for_result[T](task: asyncio.Task[T | UnavailableError]) -> T | UnavailableError:
     """Wait for a call without cancelling it. If `aclose` cancels the call, its callers get an error."""
     await asyncio.wait([task])
     if task.cancelled():
@@ -126,7 +124,7 @@ async def _wait_for_result(task: asyncio.Task[T | UnavailableError]) -> T | Unav
     return task.result()
 
 
-def _unwrap(result: T | UnavailableError) -> T:
+def _unwrap[T](result: T | UnavailableError) -> T:
     if isinstance(result, UnavailableError):
         raise copy_error(result)  # each `raise` adds to the traceback of an error
     return result

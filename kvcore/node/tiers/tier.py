@@ -20,7 +20,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -59,10 +59,6 @@ _SLOW_PING_S: Final = 0.1
 READS_ONLY: Final = "writes are refused by the store, although it serves reads"
 """Begins the `detail` of such a store."""
 
-B = TypeVar("B")
-P = ParamSpec("P")
-Result = TypeVar("Result")
-
 
 CallOutcome = Literal["ok", "overloaded", "unavailable", "timeout", "fault", "cancelled"]
 """How a call to a backend ended. "fault": the backend raised an exception that its contract does not allow."""
@@ -71,7 +67,7 @@ CallObserver = Callable[[str, CallOutcome], Callable[[float], None]]
 """Takes an operation and an outcome, and returns the function that counts the duration of such a call in seconds."""
 
 
-class Tier(Generic[B]):
+class Tier[B]:
     """One tier of a running node.
 
     Args:
@@ -135,7 +131,7 @@ class Tier(Generic[B]):
         backend: Any = self.backend
         return tuple(backend.warnings()) if Capability.STATUS in backend.capabilities else ()
 
-    def guarded(
+    def guarded[**P, Result](
         self,
         operation: str,
         call: Callable[P, Awaitable[Result]],
@@ -186,7 +182,7 @@ class Tier(Generic[B]):
         tier.breaker_for_calls = None
         return tier
 
-    def batcher(
+    def batcher[Result](
         self, call: BulkCall[Any, Result | KvcoreError], *, in_flight: int | None = None, **options: Any
     ) -> Batcher[Any, Result]:
         """Return a `Batcher` with this tier's limits. `in_flight` overrides how many calls run at once."""

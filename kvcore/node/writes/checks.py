@@ -51,7 +51,7 @@ class WriteChecks:
                 # The reason goes into a response, so shorten it, and replace what UTF-8 cannot encode.
                 reason = str(error)[:_MAX_REASON_CHARACTERS].encode(errors="replace").decode()
                 return RefusedByPluginError(f"the plugin {plugin!r} refuses this write: {reason}")
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 # A broken check may crash at every write, so log only now and then.
                 if time.monotonic() >= self._logged_at.get(plugin, -math.inf) + _LOG_INTERVAL_S:
                     self._logged_at[plugin] = time.monotonic()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvcore.backends.operations import Requester
 from kvcore.backends.store import Store
@@ -30,9 +30,6 @@ class _StampedWrite(NamedTuple):
     mutation: Mutation
     requester: Requester
     is_heavy: bool
-
-
-ItemT = TypeVar("ItemT", WriteItem, _StampedWrite)
 
 
 class DirectWriter:
@@ -78,7 +75,9 @@ class DirectWriter:
         await self._heavy_batcher.aclose()
         await self._large_value_batcher.aclose()
 
-    def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
+    def store[ItemT: (WriteItem, _StampedWrite)](
+        self, items: Sequence[ItemT], deadline_at: float
+    ) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
         if self._store_probe.is_down:
             return self._batcher.send(items, deadline_at)  # only this batcher has a circuit breaker

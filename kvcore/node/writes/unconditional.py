@@ -42,7 +42,6 @@ from kvcore.node.writes.queued import QueuedWriter, SendResult
 from kvcore.node.writes.requests import RestoreStatus, check_write
 from kvcore.wire.validation.entries import EntryValidator
 
-_APPLIED: Final = ApplyStatus.APPLIED  # in Python 3.11, looking up a member of an enum costs as much as three calls
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 _TOO_LATE: Final = f"the write needed another attempt, which did not fit into {describe_request_deadline('store')}"
@@ -197,7 +196,7 @@ class WritePath:
                 item.finish(reply)
             elif not isinstance(reply, ApplyResult):
                 _fail(item, reply)
-            elif reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
+            elif reply.status is ApplyStatus.APPLIED or self._has_lost_to_concurrent_write(item, reply):
                 item.finish(WriteResult(mutation.entry.version, stored=True))
             else:
                 item.may_be_queued = used_queue

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import pytest
@@ -33,8 +33,6 @@ from kvcore.testing.store.fixtures import (
 )
 from kvcore.testing.store.model import FUTURE_MS, STORED_ENTRIES
 from kvcore.testing.waiting import cancel, now_ms, read_all, time_limit
-
-T = TypeVar("T")
 
 _OLD: Final = Entry(version(1), b"old")
 _NEW: Final = Entry(version(7), b"new")
@@ -83,7 +81,7 @@ async def _pause(step: int) -> None:
 class TransactionTests(StoreFixtures):
     """Transactions are atomic and serializable, together with their results and the change log."""
 
-    async def run_concurrently(self, calls: Iterable[Awaitable[T]]) -> list[T]:
+    async def run_concurrently[T](self, calls: Iterable[Awaitable[T]]) -> list[T]:
         """Return the results of concurrent calls. A deadlock raises `TimeoutError`."""
         async with time_limit(6 * self.timeout_s):
             return await asyncio.gather(*calls)

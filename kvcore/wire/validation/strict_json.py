@@ -11,16 +11,13 @@ import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 import msgspec
 
 from kvcore.wire.decoding import JsonDecoder, json_decoder
 from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_duplicate_member, describe_json_error, describe_number_overflow
-
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 
 MAX_DEPTH: Final = 64
 _ENVELOPE_DEPTH: Final = 2
@@ -82,7 +79,7 @@ def check_json(value: bytes) -> None:
     parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
 
 
-def parse_json(body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH) -> T:
+def parse_json[T](body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH) -> T:
     """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
 
     Raises:
@@ -93,7 +90,7 @@ def parse_json(body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH)
     return parsed
 
 
-def decode_body(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def decode_body[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Decode a body, without the checks of `check_content`."""
     is_checked_in_pieces = len(body) > _MAX_WHOLE_BYTES
     if not is_checked_in_pieces:
@@ -104,7 +101,7 @@ def decode_body(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     return decoded
 
 
-def decode_unchecked(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def decode_unchecked[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Decode a body, and raise InvalidRequestError for the errors of the decoder. `max_depth` is for its message."""
     try:
         return decoder.decode(body)
@@ -191,7 +188,7 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
     # Decode the document and encode it again. Decoding fails if a float overflows.
     try:
         encoded = call_without_gc(len(body), _reencode, body, _decode_extreme_floats if has_large_exponent else _decode)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         raise invalid_json(describe_number_overflow(full_body or body)) from None
 
     # Decoding keeps only one of two members with the same name, so the new text then has fewer colons.
@@ -315,7 +312,7 @@ def invalid_json(reason: str) -> InvalidRequestError:
     return InvalidRequestError(f"the body is not valid JSON: {reason}", problem="invalid-json")
 
 
-def call_without_gc(size_bytes: int, call: Callable[[*Args], T], *args: *Args) -> T:
+def call_without_gc[*Args, T](size_bytes: int, call: Callable[[*Args], T], *args: *Args) -> T:
     """Return `call(*args)`, which decodes `size_bytes` of JSON and keeps none of the objects."""
     if size_bytes < _GC_PAUSE_MIN_BYTES or not gc.isenabled():
         return call(*args)

@@ -29,7 +29,7 @@ from kvcore.plugin import (
 )
 
 # The memory of a slot in a full cache, without its strings and value. A test compares this with real allocations.
-# A small slot needs 32 bytes less from CPython 3.15 on, which shares the integers up to 1,024, such as its size.
+# A small slot needs 32 bytes less, because CPython shares the integers up to 1,024, such as its size.
 _SLOT_BYTES: Final = 250
 _PAGE_ENTRIES: Final = 1000
 _PAGE_BYTES: Final = 1 << 20

@@ -47,7 +47,7 @@ def read_lock_details(document: bytes | None) -> LockDetails | None:
     """Return the details in a lock document, or None for any other document. A state has no member `ID`."""
     try:
         return json_decoder(LockDetails).decode(document or b"")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

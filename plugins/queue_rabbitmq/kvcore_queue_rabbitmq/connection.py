@@ -5,7 +5,7 @@ import logging
 import ssl
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import aio_pika
 from aio_pika.abc import AbstractChannel
@@ -20,7 +20,6 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 REPLY_TO: Final = "amq.rabbitmq.reply-to"
 """RabbitMQ's pseudo-queue for replies, which go straight to the channel that sent the request.
@@ -206,7 +205,7 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
         await asyncio.wait({close_task}, timeout=_CLOSE_TIMEOUT_S)
 
 
-def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def in_background[T](call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a call of aio-pika that continues if its caller is cancelled.
 
     Calls that wait for a reply must never be cancelled, because aiormq then stops reading their channel. Once more than

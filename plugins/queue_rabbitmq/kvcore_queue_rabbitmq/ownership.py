@@ -70,7 +70,7 @@ async def inspect(settings: RabbitSettings, tracker: IdentityTracker) -> AsyncIt
                     await claim(connection.control, settings, tracker.newest.id)
         except ForeignQueueError as error:
             tracker.objection = str(error)
-        except (UnavailableError, TimeoutError):
+        except UnavailableError, TimeoutError:
             continue  # `diagnose` reports this host
         break
     yield

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from kvcore.plugin import (
     STORE_UNKNOWN,
@@ -53,8 +53,6 @@ _MAX_PING_BACKLOG: Final = 100
 """If this many writes wait, `ping` adds no message to them. Otherwise pings would fill a queue whose workers hang."""
 _NO_OBJECTION: Final = ""
 _NOT_ASKED: Final = "RabbitMQ has not confirmed yet that its queues belong to this database"
-
-T = TypeVar("T")
 
 
 class Session(NamedTuple):
@@ -171,7 +169,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
         async with asyncio.timeout(settings.connect_timeout_s) as deadline, AsyncExitStack() as stack:
 
-            async def run_step(step: Awaitable[T]) -> T:
+            async def run_step[T](step: Awaitable[T]) -> T:
                 """Run a step with a fresh timeout, because all steps together take about thirty round trips."""
                 deadline.reschedule(loop.time() + settings.connect_timeout_s)
                 return await step

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Sequence, Set
 from decimal import Decimal
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -23,10 +23,8 @@ from kvcore_resp.operations import (
 )
 from kvcore_resp.replies import CommandError, Double, Reply
 
-N = TypeVar("N", int, Decimal)
 
-
-class _Numbers(msgspec.Struct, Generic[N], frozen=True):
+class _Numbers[N: (int, Decimal)](msgspec.Struct, frozen=True):
     """What differs between integers and floats in `INCREX`.
 
     Attributes:
@@ -167,7 +165,9 @@ def increx(database: Database, name: bytes, *words: bytes) -> KeyOperation:
     return KeyOperation([key], apply, [key])
 
 
-def _read_and_add(numbers: _Numbers[N], draft: Draft, key: str, amount: N) -> tuple[N, N, int | None]:
+def _read_and_add[N: (int, Decimal)](
+    numbers: _Numbers[N], draft: Draft, key: str, amount: N
+) -> tuple[N, N, int | None]:
     """Return the count of a key, its sum with an amount, and the key's expiry. A missing key counts as 0."""
     current = draft.get(key)
     count = numbers.parse(b"0" if current is None else current.value or b"")
@@ -199,7 +199,7 @@ def _parse_increx(words: Sequence[bytes]) -> tuple[_Numbers[Any], Any, dict[byte
     return numbers, amount, options
 
 
-def _parse_bounds(numbers: _Numbers[N], options: dict[bytes, bytes]) -> tuple[N, N]:
+def _parse_bounds[N: (int, Decimal)](numbers: _Numbers[N], options: dict[bytes, bytes]) -> tuple[N, N]:
     lower = numbers.parse_argument("LBOUND", options[b"LBOUND"]) if b"LBOUND" in options else numbers.lowest
     upper = numbers.parse_argument("UBOUND", options[b"UBOUND"]) if b"UBOUND" in options else numbers.highest
     if lower > upper:

@@ -15,7 +15,7 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from importlib.resources import files
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 from lupa import lua54  # type: ignore[import-untyped]  # it has no types
 
@@ -38,7 +38,7 @@ _PROLOGUE: Final = b"local _ENV, _kvFloat, _kvMod = environment, float, modulo; 
 _SANDBOX: Final = files(__package__).joinpath("sandbox.lua").read_bytes()
 _DIALECT: Final = files(__package__).joinpath("dialect.lua").read_bytes()
 
-Yield: TypeAlias = tuple[Any, ...]
+type Yield = tuple[Any, ...]
 
 
 class Interpreter:

@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvcore.plugin import (
     BackendError,
@@ -16,8 +16,6 @@ from kvcore.plugin import (
     Requester,
     UnavailableError,
 )
-
-T = TypeVar("T")
 
 _QUIET_S: Final = 5.0
 """An outage has ended once no call has failed for this time."""
@@ -71,7 +69,7 @@ class Outage:
         self.wait_s = wait_s
         self._began_at = self._last_failed_at = self._ended_at = -math.inf
 
-    async def repeat(
+    async def repeat[T](
         self,
         call: Callable[[], Awaitable[T]],
         requester: PausingRequester,

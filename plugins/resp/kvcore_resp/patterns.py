@@ -12,7 +12,7 @@ _LITERAL_START: Final = re.compile(rb"(?:\\.|[^*?\[\\])*", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(.)", re.DOTALL)
 _MEMBER: Final = re.compile(rb"\\(.)|([^\]])(?:-(.))?", re.DOTALL)
 _TOKEN: Final = re.compile(rb"\[(?P<negation>\^?)(?P<members>(?:\\.|[^\]](?:-.)?)*+)\]?|\\?.", re.DOTALL)
-"""Its members are those of `_MEMBER` without the groups, because Python 3.11 fails on a group that `*+` repeats."""
+"""Its members are those of `_MEMBER` without the groups."""
 
 
 class Pattern:

@@ -7,7 +7,7 @@ Redis, `MissingFeatureError` for what kvcore lacks, and `RequestError` for its l
 
 import re
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvcore.plugin import (
     DamagedStoreError,
@@ -84,9 +84,7 @@ class NullArray:
     """The reply to an `EXEC` after a watched key has changed."""
 
 
-Reply: TypeAlias = (
-    "bytes | memoryview | str | int | Sequence[Reply] | dict[bytes, Reply] | NullArray | KvcoreError | None"
-)
+type Reply = bytes | memoryview | str | int | Sequence[Reply] | dict[bytes, Reply] | NullArray | KvcoreError | None
 """`bytes` and `memoryview` are bulk strings, and `str` is a simple string such as "OK"."""
 
 

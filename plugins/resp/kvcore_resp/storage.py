@@ -12,7 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -53,7 +53,7 @@ _NO_KEY: Final = _OWN_PREFIX + "none"
 _OVERFLOW_TURNS: Final = 256
 """This many transactions can run at once after they have found `ScriptPool` full. Together they hold at most 16 MiB."""
 
-_ReadResults: TypeAlias = dict[str, Entry | KvcoreError | None]
+type _ReadResults = dict[str, Entry | KvcoreError | None]
 
 
 class RespRequester(PausingRequester, eq=False, gc=False):

@@ -220,7 +220,7 @@ def _parse_pairs(command: str, database: Database, words: Sequence[bytes]) -> di
     """Return the last write of each key."""
     if len(words) % 2:
         raise arity_error(command)
-    return {write.key: write for write in map(database.build_write, words[::2], words[1::2])}
+    return {write.key: write for write in map(database.build_write, words[::2], words[1::2], strict=True)}
 
 
 def _parse_options(words: Sequence[bytes], conflicts: Mapping[bytes, set[bytes]]) -> dict[bytes, bytes]:

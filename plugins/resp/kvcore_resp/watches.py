@@ -6,8 +6,6 @@ value, and the `change_id` of that version then differs. If a `WATCH` lasts so l
 a version, the key counts as changed.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from kvcore.plugin import ZERO, Draft, Version, change_id, version_ms
@@ -21,7 +19,7 @@ class Missing(msgspec.Struct, frozen=True, gc=False):
     at_ms: int
 
 
-Watched: TypeAlias = Version | Missing
+type Watched = Version | Missing
 """The state of a key at its `WATCH`: its version if it existed."""
 
 

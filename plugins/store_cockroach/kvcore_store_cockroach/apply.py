@@ -17,7 +17,7 @@ may or may not have been applied before it was overwritten, and the status is UN
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 from psycopg.types.numeric import Int8
@@ -40,7 +40,6 @@ _MAX_STATEMENT_BYTES: Final = 4 << 20
 NO_FENCES: Final = "g"
 """A value for the parameter `fences_after` that matches no fence, because "g" sorts after every hex digit."""
 
-T = TypeVar("T")
 Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult]]]
 
 
@@ -156,7 +155,7 @@ def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> di
     }
 
 
-def split(items: Iterable[T], get_size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
+def split[T](items: Iterable[T], get_size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
     """Split items into groups of up to `max_bytes`. An item that is larger forms a group by itself."""
     group: list[T] = []
     group_bytes = 0

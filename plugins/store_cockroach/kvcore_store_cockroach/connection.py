@@ -11,7 +11,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, Literal, LiteralString, TypeVar
+from typing import Any, Final, Literal, LiteralString
 
 import msgspec
 import psycopg
@@ -53,7 +53,6 @@ A write that is queued under these limits suits both kinds. CockroachDB's limit 
 MiB are never queued: they go straight to the store, which then checks them.
 """
 
-T = TypeVar("T")
 ConnectionCheck = Callable[["Connection"], Awaitable[None]] | None
 
 
@@ -156,7 +155,7 @@ class Connection(AsyncConnection[TupleRow]):
         poll.register(self.pgconn.socket, select.POLLIN)
         return bool(poll.poll(0))
 
-    async def wait(self, gen: abc.PQGen[T], interval: float = 0.1, *args: Any, **kwargs: Any) -> T:
+    async def wait[T](self, gen: abc.PQGen[T], interval: float = 0.1, *args: Any, **kwargs: Any) -> T:
         """Wait for the server. This overrides the method of psycopg, so that a cancellation sends no cancel request.
 
         Further arguments are passed on without naming them, because a patch release of psycopg has added one.

@@ -23,7 +23,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from itertools import count, cycle
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 import psycopg
@@ -87,8 +87,6 @@ _READ_ONLY_RETRY_S: Final = 1.0
 """While the database stays read-only, one connection is replaced at this interval, to find a server that can write."""
 _STALLED: Final = "commits of the database wait for a synchronous standby: start the standby, or replace it"
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
-
-T = TypeVar("T")
 
 
 class Database:
@@ -199,7 +197,7 @@ class Database:
             lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt, writes=is_write(name)
         )
 
-    async def call(
+    async def call[T](
         self, action: Callable[[Connection], Awaitable[T]], *, on_in_doubt: Callable[[], None], writes: bool
     ) -> T:
         """Call `action` with a connection, with the retries and errors of `run`.
@@ -225,7 +223,7 @@ class Database:
             self._read_only_at = None
         return result
 
-    async def _retry(
+    async def _retry[T](
         self, action: Callable[[Connection], Awaitable[T]], on_in_doubt: Callable[[], None], failures: list[Failure]
     ) -> T:
         """Call `action` until it succeeds or another attempt cannot help. Append each failure to `failures`."""
@@ -270,14 +268,9 @@ class Database:
     @asynccontextmanager
     async def _connection(self) -> AsyncIterator[Connection]:
         """Lend a connection. If its server fails, this connection and all older ones to that server are replaced."""
-        task = asyncio.current_task()
-        cancellations = task.cancelling() if task else 0
         connection = await self._acquire()
 
         try:
-            if task and task.cancelling() > cancellations:
-                # The pool uses `asyncio.wait_for`, which on Python 3.11 can swallow a cancellation. Raise it again.
-                raise asyncio.CancelledError
             yield connection
 
             # If a failover became known during the call, discard the reply. It may have data that the new primary
@@ -350,7 +343,7 @@ class Database:
                 # Read a table, because a node of CockroachDB that is cut off from its cluster could answer `SELECT 1`.
                 await connection.run("identity", prepare=False)
             connection.checked_at = started_at
-        except (TimeoutError, psycopg.Error):
+        except TimeoutError, psycopg.Error:
             await self._give_up(connection)
         finally:
             if connection.is_busy:

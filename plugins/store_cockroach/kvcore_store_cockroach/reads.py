@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg.rows import TupleRow
@@ -22,8 +22,6 @@ _IDS_PER_PARTITION: Final = 1 << 48
 _IDLE_TIMEOUT: Final = b"SET LOCAL idle_in_transaction_session_timeout = '30s';"
 """Ends the snapshot of a node that hangs. On PostgreSQL, session.sql sets this."""
 _MAX_RESTARTS: Final = 8
-
-T = TypeVar("T")
 
 
 class Reads:
@@ -90,7 +88,7 @@ class _SnapshotReads(Reads):
         return self._watermarks
 
 
-async def read_in_transaction(read: Callable[[Reads], Awaitable[T]], connection: Connection) -> T:
+async def read_in_transaction[T](read: Callable[[Reads], Awaitable[T]], connection: Connection) -> T:
     """Make one attempt at `ChangeLog.log_snapshot`. Raises `psycopg.Error`."""
 
     async def read_between(begin: bytes, end: bytes) -> T:

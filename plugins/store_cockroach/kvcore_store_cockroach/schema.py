@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import cache, partial
 from importlib import resources
-from typing import Final, LiteralString, TypeVar
+from typing import Final, LiteralString
 
 import psycopg
 from psycopg.sql import SQL, Identifier
@@ -60,8 +60,6 @@ _REFUSED_CONNECTION: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches the reason for a failed connection if waiting cannot help. Such a failure has no SQLSTATE."""
-
-T = TypeVar("T")
 
 
 @cache
@@ -334,7 +332,7 @@ def _split_statements(script: LiteralString) -> list[LiteralString]:
     return [statement for statement in script.split(";\n") if statement.strip()]
 
 
-async def _retry(connection: Connection, step: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](connection: Connection, step: Callable[[], Awaitable[T]]) -> T:
     """Run a step of a migration on CockroachDB, and repeat it while it conflicts with another process.
 
     Other errors are retried for a moment too, because two processes that create the same table at once can also get an

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from psycopg.types.numeric import Int8
 
@@ -43,8 +43,6 @@ from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.transact import TransactionRunner
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -106,7 +104,7 @@ class PgwireStore(Reads, Store, Status):
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         await fence(self._database, prefix, version)
 
-    async def log_snapshot(self, read: Callable[[Reads], Awaitable[T]]) -> T:
+    async def log_snapshot[T](self, read: Callable[[Reads], Awaitable[T]]) -> T:
         return await self._database.call(partial(read_in_transaction, read), on_in_doubt=lambda: None, writes=False)
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:

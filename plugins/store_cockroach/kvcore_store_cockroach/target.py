@@ -103,7 +103,7 @@ class Target(msgspec.Struct, frozen=True):
 
         try:
             hosts, url_parameters = _parse(settings.url.reveal(), settings) if settings.url else ((), {})
-        except (psycopg.Error, ValueError):  # their messages may quote the URL with its password
+        except psycopg.Error, ValueError:  # their messages may quote the URL with its password
             raise SettingsError(
                 f"store.{settings.backend}.url is not valid: it needs the scheme {settings.schemes[0]}, only parameters "
                 "of libpq such as sslmode, and percent-encoding for special characters in the password"

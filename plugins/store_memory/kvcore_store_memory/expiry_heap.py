@@ -1,12 +1,9 @@
 """Finds the items that are due, without looking at the others."""
 
 import heapq
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=str | bytes)
 
 
-class ExpiryHeap(Generic[T]):
+class ExpiryHeap[T: str | bytes]:
     """A heap of items, each with one expiry time."""
 
     def __init__(self) -> None:

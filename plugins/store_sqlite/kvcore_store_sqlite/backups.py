@@ -26,7 +26,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from prometheus_client import Gauge
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 AGE_METRIC: Final = "kvcore_sqlite_backup_age_seconds"
 _NAME: Final = re.compile(r"(?P<series>.+-[0-9a-f]{8})-(?P<time>\d{8}T\d{6}Z)(?P<damaged>\.damaged)?\.db")
@@ -195,7 +194,7 @@ class BackupSchedule:
         await self._inspect_folder()
         self._report("failure", "")
 
-    async def _in_thread(self, work: Callable[[], T], late_s: float = 0, warning: str = _HANGS) -> T:
+    async def _in_thread[T](self, work: Callable[[], T], late_s: float = 0, warning: str = _HANGS) -> T:
         """Run work that uses the disk for backups, and report `warning` if it takes more than `late_s` or `STALL_S`.
 
         The thread is a daemon. With `asyncio.to_thread`, a disk that hangs would keep the node from stopping.

@@ -156,7 +156,7 @@ class TreePage:
         """Return the cell at an offset, or None if the bytes there are not a cell."""
         try:
             cell = self._decode_cell(start)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
         return cell if cell.end <= PAGE_BYTES else None
 

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 import apsw
@@ -16,8 +16,6 @@ from kvcore_store_sqlite.sql import statement
 _RECORD_DECODER: Final = json_decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
 _KEPT_BYTES: Final = 256 << 10
-
-T = TypeVar("T")
 
 
 def append(connection: apsw.Connection, record: ChangeRecord) -> None:
@@ -51,7 +49,7 @@ def read_record(connection: apsw.Connection, number: int, damage: KnownDamage) -
     return None
 
 
-def run_in_transaction(connection: apsw.Connection, reading: Awaitable[T]) -> T:
+def run_in_transaction[T](connection: apsw.Connection, reading: Awaitable[T]) -> T:
     """Run a coroutine in a read transaction, without giving the event loop a turn.
 
     All reads of the process share the connection. If another task ran meanwhile, it would miss the newest commits.

@@ -151,7 +151,7 @@ class Checkpointer:
         try:
             pages, copied_pages = self._copy_and_flush()
             is_held_back = pages - copied_pages > self.max_pages
-        except (apsw.BusyError, apsw.InterruptError):
+        except apsw.BusyError, apsw.InterruptError:
             is_held_back = True
         except (apsw.Error, RuntimeError) as error:  # the main thread may have ended before the copy could start
             logger.warning("a checkpoint beside the writes has failed, so the next commit repeats it: %s", error)

@@ -78,7 +78,7 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
                 connection.pragma("page_size", PAGE_BYTES)
                 connection.pragma("auto_vacuum", "none")
                 connection.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
-            except (apsw.CorruptError, apsw.ConstraintError):
+            except apsw.CorruptError, apsw.ConstraintError:
                 # VACUUM stops at damage. Start again and copy the raw pages, which need not be intact.
                 os.ftruncate(file, 0)
                 _copy_pages(connection, target, on_progress)

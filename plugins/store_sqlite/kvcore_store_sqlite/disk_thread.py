@@ -13,16 +13,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 _INITIAL_WAIT_S: Final = 0.001
 _GIL_RELEASE_INTERVAL_S: Final = 0.001
 _GIL_RELEASE_S: Final = 0.0001
 
-T = TypeVar("T")
 
-
-class _Job(Generic[T]):
+class _Job[T]:
     """A function to run, and its outcome. A `concurrent.futures.Future` would cost more time than writing a row."""
 
     __slots__ = ("_error", "_result", "_running", "_work", "is_done", "on_done")
@@ -80,7 +78,7 @@ class DiskThread:
         while self._finished is not None and not self._finished.is_set():
             await self._finished.wait()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in the thread. The work always finishes, even if the caller is cancelled."""
         job = _Job(work)
         self._jobs.put(job)

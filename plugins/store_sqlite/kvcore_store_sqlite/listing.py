@@ -26,7 +26,7 @@ _MAX_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
 _MISMATCH: Final = "the index for listings does not match the keys"
 
-_Rows = Generator[tuple[Any, ...], None, None]
+_Rows = Generator[tuple[Any, ...]]
 
 
 def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: int, damage: KnownDamage) -> ScanPage:

@@ -93,7 +93,7 @@ def lock_for_reading(path: Path) -> Iterator[bool]:
         is_unused = True
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _LOCK_BYTE)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             is_unused = False
         except OSError:
             pass  # the file system has no locks, so no node can use the database
@@ -111,7 +111,7 @@ def lock(path: Path, file: int) -> None:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _LOCK_BYTE)
         if not os.path.samestat(os.fstat(file), path.stat()):
             raise _in_use_error(path)  # `kvctl sqlite restore` has replaced the file since we opened it
-    except (BlockingIOError, PermissionError, FileNotFoundError):
+    except BlockingIOError, PermissionError, FileNotFoundError:
         raise _in_use_error(path) from None
     except OSError as error:
         raise path_error(path, f"its file system has no locks ({error.strerror}); use a local disk") from error

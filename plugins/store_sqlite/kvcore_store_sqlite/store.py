@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 import apsw
 
@@ -75,8 +75,6 @@ _LOCK_SHARE: Final = 0.8
 """The part of its deadline for which a write waits for a lock. The rest is for the write itself."""
 _MIN_FREE_BYTES: Final = 64 << 10
 """With fewer free bytes than this, `ping` reports that the disk is full."""
-
-T = TypeVar("T")
 
 
 def _now_ms() -> int:
@@ -198,7 +196,7 @@ class SqliteStore(Store, Status):
         with self._damage.reading():
             return [changelog.read_record(self._reader, number, self._damage) for _, number in ids]
 
-    async def log_snapshot(self, read: Callable[[SqliteStore], Awaitable[T]]) -> T:
+    async def log_snapshot[T](self, read: Callable[[SqliteStore], Awaitable[T]]) -> T:
         """Call `read` in one read transaction, so that it does not see a commit that the thread finishes meanwhile."""
         with self._damage.reading():
             return changelog.run_in_transaction(self._reader, read(self))

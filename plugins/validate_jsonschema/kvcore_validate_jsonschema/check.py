@@ -48,6 +48,6 @@ def _find_mismatch(validator: jsonschema_rs.Validator, value: bytes) -> str:
     except jsonschema_rs.ValidationError as error:
         path = "".join(f"/{part}" for part in error.instance_path)
         return f"at {path[:100]}, {error.message}" if path else error.message
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "it is not valid JSON"
     return ""

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from statistics import median
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
-T = TypeVar("T")
 Unit = Literal["MB", "descriptors"]
 
 MB: Final = 1e6
@@ -28,7 +27,7 @@ class Resource(NamedTuple):
     limit: float = 0
 
 
-def split_periods(samples: Sequence[T]) -> list[Sequence[T]]:
+def split_periods[T](samples: Sequence[T]) -> list[Sequence[T]]:
     """Return the sixths of a run."""
     count = len(samples)
     return [samples[n * count // PERIODS : (n + 1) * count // PERIODS] for n in range(PERIODS)]

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from deploy.servers.process import wait_until
 from tests.cluster.fault_runner import Fault
 from tests.cluster.test_faults import QUICK_FAULTS, SLOW_FAULTS
 from tests.support.topology import Topology
-
-T = TypeVar("T", bound=Topology)
 
 
 def node_paused(topology: Topology) -> Fault:
@@ -36,7 +34,9 @@ def worker_paused(topology: Topology) -> Fault:
 FAULTS: Final = (*QUICK_FAULTS, *SLOW_FAULTS, node_paused, node_stopped, worker_paused)
 
 
-async def inject(topology: T, make_fault: Callable[[T], Fault], counts: Counter[str], *, duration_s: float) -> None:
+async def inject[T: Topology](
+    topology: T, make_fault: Callable[[T], Fault], counts: Counter[str], *, duration_s: float
+) -> None:
     """Cause a fault, and repair it after `duration_s` and any failover."""
     fault = await asyncio.to_thread(make_fault, topology)
     try:

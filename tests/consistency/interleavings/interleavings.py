@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from kvcore.backends import slots
 from kvcore.backends.cache import RefreshRequest
@@ -476,18 +476,14 @@ def _with_reader(state: State, i: int, reader: Reader, slot: Slot) -> State:
     return state._replace(readers=_put(state.readers, i, reader), slot=slot)
 
 
-T = TypeVar("T")
-S = TypeVar("S", bound="int | str | Job")
-
-
-def _put(items: tuple[T, ...], i: int, item: T) -> tuple[T, ...]:
+def _put[T](items: tuple[T, ...], i: int, item: T) -> tuple[T, ...]:
     return (*items[:i], item, *items[i + 1 :])
 
 
-def _with(items: tuple[S, ...], item: S) -> tuple[S, ...]:
+def _with[S: int | str | Job](items: tuple[S, ...], item: S) -> tuple[S, ...]:
     return tuple(sorted((*items, item)))
 
 
-def _without(items: tuple[S, ...], item: S) -> tuple[S, ...]:
+def _without[S: int | str | Job](items: tuple[S, ...], item: S) -> tuple[S, ...]:
     i = items.index(item)
     return (*items[:i], *items[i + 1 :])

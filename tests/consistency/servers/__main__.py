@@ -18,7 +18,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 import msgspec
 
@@ -31,8 +30,6 @@ from tests.consistency.servers.failovers import FAILOVERS, FailoverTopology
 from tests.consistency.servers.faults import mostly, schedule
 from tests.consistency.servers.rounds import MAX_STALENESS_S, Round
 from tests.support.links import LinkedTopology
-
-T = TypeVar("T", bound=LinkedTopology)
 
 
 @dataclass
@@ -94,7 +91,9 @@ def main() -> int:
     return 1 if totals.violations else 0
 
 
-def _run(topology: T, faults: Iterator[Callable[[T], Fault]], totals: _Totals, random: Random, minutes: float) -> None:
+def _run[T: LinkedTopology](
+    topology: T, faults: Iterator[Callable[[T], Fault]], totals: _Totals, random: Random, minutes: float
+) -> None:
     print(f"{topology.database.version}, {topology.redis.version}, {topology.rabbit.version}", flush=True)
     started_at = time.monotonic()
     try:
@@ -111,7 +110,9 @@ def _run(topology: T, faults: Iterator[Callable[[T], Fault]], totals: _Totals, r
         print(totals, flush=True)
 
 
-def _run_round(topology: T, make_fault: Callable[[T], Fault] | None, totals: _Totals, random: Random) -> None:
+def _run_round[T: LinkedTopology](
+    topology: T, make_fault: Callable[[T], Fault] | None, totals: _Totals, random: Random
+) -> None:
     name, started_at = make_fault.__name__ if make_fault else "no fault", time.monotonic()
     print(f"{name}: ", end="", flush=True)
     duration_s = random.uniform(1, 2.5 * MAX_STALENESS_S)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 import httpx
 
@@ -14,7 +14,6 @@ from tests.consistency.feed.faults import FAULTS
 from tests.support.links import Direction, LinkedTopology
 
 MakeFault = Callable[[LinkedTopology], Fault]
-T = TypeVar("T", bound=LinkedTopology)
 
 _CUTS: Final = (
     *((f"{process} {tier}",) for process in ("node-1", "worker-1") for tier in ("cache", "queue", "store")),
@@ -67,7 +66,7 @@ def cache_cleared_during_backlog(topology: LinkedTopology) -> Fault:
     return Fault(inject=inject, has_recovered=topology.service.workers[0].is_ready, repair=clear)
 
 
-def schedule(random: Random, more: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
+def schedule[T: LinkedTopology](random: Random, more: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
     """Yield all faults and `more` in a random order, again and again."""
     directions = (Direction.BOTH, Direction.REQUESTS, Direction.RESPONSES)
     while True:
@@ -80,7 +79,7 @@ def schedule(random: Random, more: Sequence[Callable[[T], Fault]]) -> Iterator[C
         yield from random.sample(faults, len(faults))
 
 
-def mostly(random: Random, main: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
+def mostly[T: LinkedTopology](random: Random, main: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
     """Yield the `main` faults and two others in a random order, again and again."""
     others: Iterator[Callable[[T], Fault]] = schedule(random, ())
     while True:

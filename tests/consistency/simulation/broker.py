@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, get_args
 from unittest.mock import patch
 
 from kvcore.backends.queue import Channel, Delivery, QueueStats, oldest_write_ms
@@ -32,8 +32,6 @@ from kvcore_queue_rabbitmq.publisher import PING
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 from kvcore_queue_rabbitmq.unacked import UnackedCount
 from tests.consistency.simulation.network import Network, QueueLink, run_sync
-
-T = TypeVar("T")
 
 _REQUEUE_TIMEOUT_S: Final = 2
 """The time that the broker announces. It is shorter than on real servers, so that the runs stay short."""
@@ -184,7 +182,7 @@ class BrokerLink(QueueLink):
     async def stats(self) -> QueueStats:
         return await self._counter.stats()
 
-    async def call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+    async def call[T](self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         """Send a request, which mostly needs the leader. Like the plugin, give up a connection that stays silent."""
         is_question = method in (self.broker.declare, self.broker.ask_consumers)
         is_for_other_queue = any(argument in _OTHER_QUEUES for argument in arguments)

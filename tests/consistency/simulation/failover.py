@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec.structs import replace
 
@@ -25,8 +25,7 @@ from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import Link, Network, StoreLink
 
-T = TypeVar("T")
-Method = Callable[..., Coroutine[Any, Any, T]]
+type Method[T] = Callable[..., Coroutine[Any, Any, T]]
 
 _COMPARE_TIMEOUT_S = 0.3
 
@@ -98,7 +97,7 @@ class CacheServer:
         self.newest = identity
 
 
-def _redirect(method: Method[T], backend: object, check: Callable[[], None]) -> Method[T]:
+def _redirect[T](method: Method[T], backend: object, check: Callable[[], None]) -> Method[T]:
     """Return the same method of another backend. `check` runs when the request arrives."""
     function: Method[T] = method.__func__  # type: ignore[attr-defined]  # links call only bound methods
 
@@ -130,7 +129,7 @@ class TimelineStoreLink(StoreLink):
         """Whether the process still takes a former primary for the newest one."""
         return not self.crashed and self._tracker.newest not in (None, self._servers.primary.identity)
 
-    async def call(self, method: Method[T], *arguments: Any, **options: Any) -> T:
+    async def call[T](self, method: Method[T], *arguments: Any, **options: Any) -> T:
         server = await self._connect()
         result = await super().call(_redirect(method, server.store, server.check_running), *arguments, **options)
         if not self._is_current(server.identity):
@@ -177,7 +176,7 @@ class TimelineCacheLink(Link):
         finally:
             comparison.cancel()
 
-    async def call(self, method: Method[T], *arguments: Any, **options: Any) -> T:
+    async def call[T](self, method: Method[T], *arguments: Any, **options: Any) -> T:
         if (identity := self._tracker.newest) is None:
             await asyncio.sleep(0.001)
             raise UnavailableError(STORE_UNKNOWN, outcome="not-applied")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvcore.backends.operations import Patch, Write
 from kvcore.errors import UnavailableError, unwrap
@@ -14,8 +14,6 @@ from kvcore.node.service import KeyValueService
 from tests.consistency.history import HistoryWorkload
 from tests.consistency.simulation.simulation import Run, SimulatedCluster, choose_faults, cluster_for, run_scenario
 
-T = TypeVar("T")
-
 
 class _Api:
     """Sends each attempt to a random node. With faults, some responses are lost."""
@@ -23,7 +21,7 @@ class _Api:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster, self._rng, self._run = cluster, cluster.rng, cluster.run
 
-    async def _call(self, call: Callable[[KeyValueService], Awaitable[T]], *, may_be_lost: bool = True) -> T:
+    async def _call[T](self, call: Callable[[KeyValueService], Awaitable[T]], *, may_be_lost: bool = True) -> T:
         while not (nodes := self._cluster.running("node")):
             await asyncio.sleep(0.1)
         node = self._rng.choice(nodes)

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.queue import Channel, Delivery, Message
@@ -19,7 +19,6 @@ from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, Mutation
 
 Outage = Literal["refused", "requests lost", "responses lost"]
-T = TypeVar("T")
 
 
 def server_capabilities(backend: Any) -> frozenset[Capability]:
@@ -27,7 +26,7 @@ def server_capabilities(backend: Any) -> frozenset[Capability]:
     return frozenset({*backend.capabilities, Capability.SHARED, Capability.DURABLE})
 
 
-def run_sync(call: Coroutine[Any, Any, T]) -> T:
+def run_sync[T](call: Coroutine[Any, Any, T]) -> T:
     """Return the result of a call to an in-memory backend, which never waits."""
     try:
         call.send(None)
@@ -78,7 +77,7 @@ class Link:
         member = getattr(self.backend, name)
         return partial(self.call, member) if callable(member) else member
 
-    async def call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+    async def call[T](self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         """Send a request and wait for its response."""
         loop, network = asyncio.get_running_loop(), self.network
         if self.crashed or self.outage == "refused":

@@ -13,7 +13,7 @@ import itertools
 import math
 import random
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvcore.backends.factory import Kind
 from kvcore.backends.operations import ReadResult
@@ -26,8 +26,6 @@ _REPAIRER_FAULTS = ("kill", "pause", "cut")
 FAULTS = (*_REPAIRER_FAULTS, "restore", "rollback", "no repairs", "checkpoint loss", "delay", "reset")
 """A "rollback" is a restore that keeps the epoch. With "no repairs", every refresh is lost for some time."""
 
-T = TypeVar("T")
-
 
 class _HoldingLink(Link):
     """A link that can hold calls, for longer than any deadline of the caller."""
@@ -35,7 +33,7 @@ class _HoldingLink(Link):
     paused_until = 0.0
     loses_refreshes = False
 
-    async def call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+    async def call[T](self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         if self.loses_refreshes and method.__name__ == "refresh":
             await asyncio.Future()
 

@@ -260,7 +260,7 @@ class _Users:
     async def _delete_prefix(self, prefix: str) -> None:
         try:
             await (await self.service()).delete_prefix(prefix, limit=100, ack="stored", undo=self.rng.random() < 0.5)
-        except (UnavailableError, NotInHistoryError):  # for a clock that is ahead, the deletion has expired
+        except UnavailableError, NotInHistoryError:  # for a clock that is ahead, the deletion has expired
             self.counts["failed deletions by prefix"] += 1
 
     async def import_purged_key(self) -> None:

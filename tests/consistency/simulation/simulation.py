@@ -30,7 +30,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 from unittest.mock import patch
 
 from msgspec import structs
@@ -93,7 +93,6 @@ _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "chec
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
 
-C = TypeVar("C", bound="SimulatedCluster")
 
 _LINKS: ContextVar[dict[Kind, Link]] = ContextVar("links")
 
@@ -763,7 +762,9 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
     run.longest_staleness_s = checked.longest_staleness_s
 
 
-async def _main(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> None:
+async def _main[C: SimulatedCluster](
+    rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]
+) -> None:
     async with asyncio.TaskGroup() as group:
         cluster = cluster_type(rng, run, group)
         try:
@@ -823,7 +824,9 @@ def cluster_for(run: Run) -> type[SimulatedCluster]:
     return SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else FailoverCluster
 
 
-def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> Run:
+def run_scenario[C: SimulatedCluster](
+    rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]
+) -> Run:
     """Run a scenario on a new cluster in virtual time, and return `run` with its results."""
     loop = VirtualTimeLoop()
 

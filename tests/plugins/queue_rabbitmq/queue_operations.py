@@ -40,7 +40,7 @@ async def accepts_write(queue: RabbitQueue, *, timeout_s: float = 60.0) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
             await queue.publish("writes", mutations(1))
-    except (UnavailableError, TimeoutError):
+    except UnavailableError, TimeoutError:
         return False
     return True
 

@@ -69,7 +69,7 @@ class Load:
                 async with asyncio.timeout(DEADLINE_S):
                     await (self.queue.probe(mutation) if number % 2 else self.queue.publish("writes", [mutation]))
                 self.confirmed.add(mutation.key)
-            except (UnavailableError, TimeoutError):
+            except UnavailableError, TimeoutError:
                 await asyncio.sleep(0.02)
 
     async def _work(self) -> None:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count, product
 from types import SimpleNamespace
-from typing import Any, Literal, TypeVar, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 import pytest
 
@@ -35,7 +35,6 @@ from tests.unit.node.conftest import anyio_backend
 
 __all__ = ("anyio_backend",)
 
-T = TypeVar("T")
 Outcome = Literal["applied", "not-applied", "unknown"]
 CommitFault = Fault | Literal["conflict", "bug after"] | None
 
@@ -60,7 +59,7 @@ class CommitFaults(Faults):
         self.largest_commit = 0
         self._store = store
 
-    async def call(self, name: str, operation: Callable[[], T]) -> T:
+    async def call[T](self, name: str, operation: Callable[[], T]) -> T:
         """Run an operation. After a "conflict", a store rolls back and decides again."""
         store = self._store
         fault = self.plan.pop(0) if self.plan and name in ("transact", "apply") else None

@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import Any
 
 import msgspec
@@ -32,7 +32,7 @@ async def is_available(store: PgwireStore) -> bool:
     try:
         async with asyncio.timeout(1):
             await store.ping()
-    except (UnavailableError, TimeoutError):
+    except UnavailableError, TimeoutError:
         return False
     return True
 
@@ -218,27 +218,3 @@ async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, mon
     monkeypatch.setattr(pool, "_MAX_CONNECTION_AGE_S", 0.0)
     async with open_store(test_db) as store:
         assert await get_connection(store) is not await get_connection(store)
-
-
-async def test_a_call_that_is_cancelled_while_it_waits_does_not_run(
-    store: PgwireStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not even if the pool loses the cancellation, as it can on Python 3.11."""
-    getconn, is_waiting = store._database._pool.getconn, asyncio.Event()
-
-    async def lossy_call() -> Connection:
-        connection = await getconn()
-        if not is_waiting.is_set():
-            is_waiting.set()
-            with suppress(asyncio.CancelledError):
-                await asyncio.Event().wait()
-        return connection
-
-    monkeypatch.setattr(store._database._pool, "getconn", lossy_call)
-    call = asyncio.create_task(store.apply([put("key")]))
-    await is_waiting.wait()
-    call.cancel()
-    await asyncio.wait([call])
-    assert call.cancelled()
-    monkeypatch.undo()
-    assert list(await store.get(["key"])) == [None]

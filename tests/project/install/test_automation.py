@@ -18,7 +18,7 @@ import yaml
 
 from kvcore import __version__
 from tests.support.fixtures import require_tool
-from tests.support.installation import EDITOR, TESTED_PYTHONS
+from tests.support.installation import EDITOR, TESTED_PYTHON
 from tests.support.typescript import copy_sources, run
 
 ROOT = Path(__file__).parents[3]
@@ -51,10 +51,11 @@ def test_each_job_ends_and_only_the_release_can_write() -> None:
     assert [name for name, job in JOBS.items() if "permissions" in job] == ["release.yml:publish", *REGISTRY_JOBS]
 
 
-def test_the_workflow_covers_the_tested_pythons() -> None:
-    """The whole short run takes the oldest and the newest Python, and the matrix takes all of them."""
-    assert JOBS["tests.yml:short"]["strategy"]["matrix"]["python"] == [TESTED_PYTHONS[0], TESTED_PYTHONS[-1]]
-    assert {job["python"] for job in JOBS["tests.yml:matrix"]["strategy"]["matrix"]["include"]} == set(TESTED_PYTHONS)
+def test_each_job_that_runs_tests_installs_the_tested_python() -> None:
+    """The runner's own Python is too old."""
+    for name, job in JOBS.items():
+        if re.search(r"\./test\.sh|\.ci/run", str(job)):
+            assert re.findall(r"(?:python:|'python-version': ')(3\.\d+)", str(job)) == [TESTED_PYTHON], name
 
 
 def test_each_job_in_a_container_installs_node() -> None:

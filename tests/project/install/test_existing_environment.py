@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.installation import ROOT, TESTED_PYTHONS, run
+from tests.support.installation import ROOT, TESTED_PYTHON, run
 from tests.support.typescript import copy_sources
 
 STANDARD_LIBRARY = Path(os.__file__).parent
@@ -273,11 +273,11 @@ def test_an_untested_python_is_reported(script: Script) -> None:
 @pytest.mark.parametrize(
     ("minor_versions", "without_venv", "expected"),
     [
-        ({"python3": 11, "python3.15": 15}, None, "python3"),
-        ({"python3": 99, "python3.12": 12, "python3.15": 15}, None, "python3.15"),
-        ({"python3": 99, "python3.12": 12}, "python3.12", "python3"),
-        ({"python3": 10, "python3.11": 11, "python3.19": 19}, None, "python3.11"),
-        ({"python3": 10, "python3.19": 19}, None, "python3.19"),
+        ({"python3": 15, "python3.15": 15}, None, "python3"),
+        ({"python3": 99, "python3.15": 15}, None, "python3.15"),
+        ({"python3": 99, "python3.15": 15}, "python3.15", "python3"),
+        ({"python3": 14, "python3.15": 15, "python3.19": 19}, None, "python3.15"),
+        ({"python3": 14, "python3.19": 19}, None, "python3.19"),
     ],
 )
 def test_a_tested_python_is_preferred(
@@ -295,10 +295,8 @@ def test_a_tested_python_is_preferred(
     assert found.strip() == str(tmp_path / expected)
 
 
-def test_the_scripts_and_the_guides_name_the_pythons_of_the_classifiers() -> None:
+def test_the_scripts_and_the_guides_name_the_python_of_the_classifiers() -> None:
     """A new version of Python is added everywhere at once."""
-    names = " ".join(f"python{version}" for version in reversed(TESTED_PYTHONS))
-
-    assert f'tested_pythons="{names}"' in (ROOT / "scripts/venv.sh").read_text()
+    assert f"tested_version={TESTED_PYTHON}\n" in (ROOT / "scripts/venv.sh").read_text()
     for file in ("scripts/venv.sh", "README.md", "CONTRIBUTING.md", "docs/start/tutorial.md", "docs/start/install.md"):
-        assert f"{TESTED_PYTHONS[0]} to {TESTED_PYTHONS[-1]}" in (ROOT / file).read_text(), file
+        assert f"Python {TESTED_PYTHON}" in (ROOT / file).read_text(), file

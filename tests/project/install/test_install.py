@@ -26,7 +26,7 @@ from tests.support.fixtures import require_tool, required
 from tests.support.installation import (
     PINNED,
     ROOT,
-    TESTED_PYTHONS,
+    TESTED_PYTHON,
     copy_repository,
     install,
     read_versions,
@@ -146,20 +146,11 @@ def test_the_description_has_no_relative_links(wheel: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_pinned_versions_fit_the_python_of_debian_12(tmp_path: Path) -> None:
-    """It is 3.11.2, and some libraries need a later 3.11."""
-    (tmp_path / "kvcore.in").write_text("-e .")
-    options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED, "--group=dev")
-    assert "pytest==" in run("uv", "pip", "compile", *options, str(tmp_path / "kvcore.in"), cwd=ROOT)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("python", TESTED_PYTHONS)
 @pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
-def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str, processor: str) -> None:
+def test_the_tested_python_has_a_pinned_wheel_of_each_library(processor: str) -> None:
     """The commands of the README need no compiler, on x86-64 and Arm with the glibc of Debian 12."""
     platform = f"{processor}-manylinux_2_36"
-    target = (f"--python={sys.executable}", f"--python-version={python}", f"--python-platform={platform}")
+    target = (f"--python={sys.executable}", f"--python-version={TESTED_PYTHON}", f"--python-platform={platform}")
     libraries = ("pyproject.toml", "--all-extras", "--group=dev", PINNED)
     only_wheels = ("--only-binary=:all:", "--no-binary=kvcore")  # uv must build kvcore to read its version
 
@@ -413,7 +404,7 @@ def test_an_old_python_is_refused(checkout: Path, tmp_path: Path) -> None:
         [checkout / "start.sh"], env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False, timeout=60
     )
     assert result.returncode != 0
-    assert "3.11" in result.stderr
+    assert TESTED_PYTHON in result.stderr
     assert not (checkout / ".venv").exists()
 
 
@@ -470,5 +461,5 @@ def test_a_signal_stops_the_installation(start_script: Path, number: int) -> Non
 
 
 def test_a_library_for_other_machines_does_not_count_as_missing() -> None:
-    """Otherwise, each ./test.sh on Arm with Python 3.15 would install all libraries again."""
+    """Otherwise, each ./test.sh on Arm would install all libraries again."""
     run(sys.executable, "scripts/check_installation.py", "not-installed; platform_machine == 'other'", cwd=ROOT)

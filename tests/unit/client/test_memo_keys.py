@@ -73,7 +73,7 @@ class Order:
     tenant: object
 
 
-class Page(BaseModel, Generic[T]):
+class Page(BaseModel, Generic[T]):  # noqa: UP046 - applications still write this
     """A model whose subclasses Pydantic creates on demand."""
 
     item: T

@@ -54,7 +54,7 @@ class Renamed(BaseModel):
     read: int = Field(default=0, validation_alias="in")
 
 
-class Box(BaseModel, Generic[T]):
+class Box(BaseModel, Generic[T]):  # noqa: UP046 - applications still write this
     """A generic model."""
 
     item: T

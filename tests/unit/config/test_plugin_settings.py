@@ -148,7 +148,7 @@ class Hook(msgspec.Struct, frozen=True, rename="camel"):
         _ = 1 / self.retries
 
 
-class Pair(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+class Pair(msgspec.Struct, Generic[T], frozen=True, array_like=True):  # noqa: UP046 - applications still write this
     """A generic Struct that can be given as a list."""
 
     first: T

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -17,8 +17,6 @@ from kvcore.backends.operations import Requester
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tuning import TierTuning
-
-T = TypeVar("T")
 
 
 def make_batcher(call: Any, **options: Any) -> Batcher[Any, Any]:
@@ -58,12 +56,14 @@ class Echo:
             await asyncio.sleep(0)
 
 
-async def send(batcher: Batcher[T, T], items: Sequence[T], deadline_at: float | None = None) -> list[T | KvcoreError]:
+async def send[T](
+    batcher: Batcher[T, T], items: Sequence[T], deadline_at: float | None = None
+) -> list[T | KvcoreError]:
     """Return the replies to items."""
     return [reply for _, reply in await batcher.send(items, deadline_at)]
 
 
-async def call(batcher: Batcher[T, T], item: T) -> T:
+async def call[T](batcher: Batcher[T, T], item: T) -> T:
     """Return the result of one item, or raise its error."""
     (result,) = await send(batcher, [item])
     return unwrap(result)

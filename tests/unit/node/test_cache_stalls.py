@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count
 from types import SimpleNamespace
-from typing import TypeVar
 
 import pytest
 
@@ -19,7 +18,6 @@ from tests.support.fakes import ChangeLogStore, Fault, Faults
 
 # All waits in this file take virtual time. No worker runs, so only the cache has the accepted write of "key".
 
-T = TypeVar("T")
 
 REQUESTS: dict[str, Callable[[SingleKeyService], Awaitable[object]]] = {
     "read": lambda node: node.get("other"),
@@ -38,7 +36,7 @@ class Stall(Faults):
         self._operation = operation
         self._ends_at: float | None = None
 
-    async def call(self, name: str, operation: Callable[[], T]) -> T:
+    async def call[T](self, name: str, operation: Callable[[], T]) -> T:
         now_s = asyncio.get_running_loop().time()
         if self._ends_at is None and self._operation in ("", name):
             self._ends_at = now_s + self._duration_s

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Coroutine
 from dataclasses import dataclass, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import pytest
 from hypothesis import settings
@@ -22,8 +22,6 @@ from kvcore.node.tuning import Tuning
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault
 from tests.support.virtual_time import VirtualTimeLoop
-
-T = TypeVar("T")
 
 KEYS = st.sampled_from(["a", "a", "b"])
 ALL_KEYS = st.sampled_from(["a", "b", "c", "c"])  # only restored entries have the key "c"
@@ -75,7 +73,7 @@ class ServiceMachine(RuleBasedStateMachine):
         )
         self.nodes = [self.cluster.service, self.cluster.node(ahead_ms=3000)]
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the machine's loop."""
         return self.runner.run(coroutine)
 

@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar
 
 import pytest
 from msgspec import Meta, Struct
@@ -52,12 +52,11 @@ from kvcore_store_memory import MemoryStore
 
 pytest_plugins = ("pytester",)
 
-T = TypeVar("T", bound=type[Any])
 BROKEN: dict[type[Any], tuple[str, ...]] = {}
 """Each broken backend, and the tests of its suite that must fail."""
 
 
-def breaks(*tests: str) -> Callable[[T], T]:
+def breaks[T: type[Any]](*tests: str) -> Callable[[T], T]:
     """Say which tests must fail for a backend."""
 
     def register(backend: T) -> T:

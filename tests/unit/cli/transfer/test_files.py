@@ -9,6 +9,7 @@ import json
 import re
 import tracemalloc
 from collections.abc import Callable
+from compression import zstd
 from datetime import UTC, datetime
 from unittest import mock
 
@@ -16,7 +17,7 @@ import pytest
 
 from kvcore.cli.transfer import reader
 from kvcore.cli.transfer.entries import ImportItem, encode_line, parse_item
-from kvcore.cli.transfer.reader import Record, Source, read_records, zstd
+from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON
@@ -210,7 +211,7 @@ def test_a_line_has_the_documented_format() -> None:
         '{"key":"k","value":1,"id":5,"expires_at":"soon"}',
         '{"key":"k","value":"\udcff"}',
         '{"key":"k","value":1}{"key":"l","value":1}',
-        '{"key":"k","value":' + "[" * 1_000_000 + "]" * 1_000_000 + "}",  # Python 3.14 recurses until its stack is full
+        '{"key":"k","value":' + "[" * 1_000_000 + "]" * 1_000_000 + "}",  # Python recurses until its stack is full
         '{"key":"a","value":"dGV4dA==","create_revision":1,"mod_revision":1,"version":1}',
         '{"key":"a","value":"?","flags":0}',
         "[1]",
