@@ -14,6 +14,7 @@ from typing import (
     Final,
     NotRequired,
     Required,
+    TypeAliasType,
     Union,
     get_args,
     get_origin,
@@ -149,6 +150,8 @@ def get_options(type_: Any) -> list[Any]:
         return [option for argument in get_args(type_) for option in get_options(argument)]
     if get_origin(type_) in (Annotated, Final):
         return get_options(get_args(type_)[0])
+    if isinstance(get_origin(type_), TypeAliasType):  # fill in the arguments as msgspec does, which converts the value
+        return get_options(type_.__value__[get_args(type_)])
 
     aliased = getattr(type_, "__supertype__", None) or getattr(type_, "__value__", None)  # NewType, or `type X = …`
     return get_options(aliased) if aliased else [type_]

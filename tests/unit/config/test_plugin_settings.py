@@ -193,6 +193,10 @@ class Chat(msgspec.Struct, tag=True):
     pair: Pair[int] = Pair(2, 2)
 
 
+type Maybe[Value] = Value | None
+type Table[Key, Value] = dict[Key, Value]
+
+
 class Various(msgspec.Struct, frozen=True, kw_only=True):
     """The settings that the generated Structs lack."""
 
@@ -209,6 +213,8 @@ class Various(msgspec.Struct, frozen=True, kw_only=True):
     text: str = ""
     key: Secret | None = None
     key_file: Path | None = None
+    password: Maybe[Secret] = None
+    passwords: Table[int, Secret] = {}
 
 
 @pytest.fixture
@@ -240,6 +246,8 @@ def resolve_various(tmp_path: Path) -> Any:
         ('labels = {team = "a", zone = 1}', Various(labels={"team": "a", "zone": 1})),
         ('names.404 = "gone"', Various(names={404: "gone"})),
         ('key_file = "/a"', Various(key_file=Path("/a"))),
+        ('password_file = "FOLDER/token"', Various(password=Secret("from-a-file"))),
+        ('passwords.1 = "p"', Various(passwords={1: Secret("p")})),
     ],
 )
 def test_an_unusual_setting_arrives(resolve_various: Any, toml: str, expected: Various) -> None:
