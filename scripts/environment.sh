@@ -23,7 +23,7 @@ missing_packages() {
     done
 }
 
-# This uses uv because the pip of Debian 12 does not know dependency groups.
+# This uses uv because it is much faster than pip.
 install_libraries() {
     .venv-test/bin/uv pip install --quiet --python .venv-test/bin/python -c constraints.txt "$@" >&2
 }

@@ -45,7 +45,7 @@ _FOLLOWS_TIERS: Final = (
 )
 
 # Annotations are evaluated on first use, when freezegun may have replaced the name `datetime`.
-# An alias is evaluated at once.
+# An assignment, unlike a `type` statement, is evaluated at once.
 _Timestamp = Annotated[datetime, Meta(tz=True)]
 
 

@@ -328,7 +328,7 @@ def _format_default(default: Any) -> _Text:
 
 
 def _format_type(type_: Any) -> str:
-    """Return a type without its modules, in the same words on every version of Python."""
+    """Return a type without its modules."""
     origin, arguments = get_origin(type_), get_args(type_)
     if origin is Literal:
         return f"Literal[{', '.join(map(_format_default, arguments))}]"

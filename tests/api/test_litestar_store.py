@@ -182,7 +182,7 @@ def test_the_documented_application_keeps_sessions(embedded: NodeProcess, monkey
 
 
 async def test_a_key_can_have_a_nul(embedded: NodeProcess) -> None:
-    """A forged cookie can. It is tested here because newer Pythons do not let Litestar send such a cookie back."""
+    """A forged cookie can. It is tested here because Python does not let Litestar send such a cookie back."""
     store = KvcoreStore(embedded.url, namespace=token_hex(8))
     async with store:
         assert await store.get("\0") is None

@@ -142,7 +142,7 @@ def test_a_client_writes_reads_and_watches(tls_node: NodeProcess, context: TlsCo
 
 
 def test_closing_a_client_does_not_wait_for_the_node(tls_node: NodeProcess, context: TlsContext) -> None:
-    """An early aiohttp 3.12 waited for the node's end of TLS, and left the socket open when the event loop ended."""
+    """A wait for the node's end of TLS would leave the socket open when the event loop ends."""
 
     async def read() -> None:
         async with AsyncClient(https(tls_node), ssl_context=context) as client:

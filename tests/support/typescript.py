@@ -40,7 +40,7 @@ def _require_node() -> None:
     declared = json.loads((_ROOT / "clients/typescript/package.json").read_text())["engines"]["node"]
     version = subprocess.check_output(["node", "--print", "process.versions.node"], text=True).strip()
     if int(version.partition(".")[0]) < int(declared.removeprefix(">=")):
-        skip_or_fail(f"the TypeScript client needs Node.js {declared}, but this is {version} (nvm install --lts)")
+        skip_or_fail(f"the TypeScript client needs Node.js {declared}, but this is {version} (nvm install node)")
 
 
 def copy_sources(path: str, destination: Path) -> Path:

@@ -43,9 +43,7 @@ _LIST_BYTES: Final = 96 << 10
 """Enough for the longest key and its list of versions, which do not count towards what a request may read."""
 
 
-class _Decision[T](
-    msgspec.Struct,
-):
+class _Decision[T](msgspec.Struct):
     """Turns a snapshot into a commit. `Store.transact` returns nothing, so this keeps the outcome for the caller.
 
     After a timeout, a store may still call `decide` from another thread. If the client was told "not-applied" and has

@@ -25,9 +25,7 @@ _MAX_FAILED_CALLS: Final = 24
 """After so many failed calls, the backend counts as broken. They suffice to find two bad items among a thousand."""
 
 
-class FailedCall[ItemT](
-    NamedTuple,
-):
+class FailedCall[ItemT](NamedTuple):
     """A bulk call that has failed. `failed_calls` also counts the earlier calls of the same bisection."""
 
     items: Sequence[ItemT]
