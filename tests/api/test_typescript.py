@@ -202,7 +202,7 @@ def test_the_documented_certificates_work(tmp_path: Path) -> None:
         (folder / "refused.mjs").write_text(REFUSED)
         assert re.match(r"not-applied .*NODE_EXTRA_CA_CERTS", run(f"node refused.mjs {url}", folder))
         output = run(f"node refused.mjs {url}", folder, NODE_EXTRA_CA_CERTS="ca.crt")
-        assert re.match(r"unknown .*client certificate", output)  # Node.js does not say why the connection has ended
+        assert re.match(r"not-applied .*client certificate that the node accepts", output)
 
 
 @pytest.mark.parametrize("end", [NodeProcess.stop, NodeProcess.kill])

@@ -38,9 +38,8 @@ const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNEC
 const TLS_HINTS: [RegExp, string][] = [
   [/^UNABLE_TO_(VERIFY_LEAF|GET_ISSUER)|SELF_SIGNED_CERT/, "name the certificate of its CA in NODE_EXTRA_CA_CERTS"],
   [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "use a name or an address that is in its certificate"],
+  [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `fetch` with a client certificate that the node accepts"],
 ];
-// Node.js reports a refused client certificate like any other closed connection.
-const CLOSED_HINT = "if the node requires a client certificate, pass a `fetch` that sends one";
 
 /** Sends requests to one URL. */
 export class Transport {
@@ -151,9 +150,8 @@ export class Transport {
       const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
       const hint = TLS_HINTS.find(([pattern]) => pattern.test(cause?.code ?? ""))?.[1];
       const outcome = hint || NOT_CONNECTED.includes(cause?.code ?? "") ? "not-applied" : "unknown";
-      let message = `no response from ${this.#url}: ${cause?.message || cause?.code || error}`;
+      let message = `no response from ${this.#url}: ${cause?.message?.trim() || cause?.code || error}`;
       if (hint) message += `; ${hint}`;
-      else if (cause?.code === "UND_ERR_SOCKET" && this.#url.startsWith("https:")) message += `; ${CLOSED_HINT}`;
       throw new UnavailableError(message, { outcome, cause: error });
     } finally {
       cancel();
