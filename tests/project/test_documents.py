@@ -169,10 +169,11 @@ def test_only_prose_is_unwrapped() -> None:
 def test_links_lead_somewhere() -> None:
     """Each relative link names an existing file, and an existing heading in it."""
     broken = []
-    for document, target in find_mentions(r"\]\(([^)\s]+)\)"):
+    # A block of code matches with an empty target, because `def get[T](key)` is no link.
+    for document, target in find_mentions(r"^ *```(?s:.*?)^ *```|\]\(([^)\s]+)\)"):
         name, _, anchor = target.partition("#")
         path = (ROOT / document).parent / name if name else ROOT / document
-        if "://" in target:
+        if not target or "://" in target:
             continue
         if not path.exists() or (anchor and anchor not in get_anchors(path.read_text(encoding="utf-8"))):
             broken.append((document, target))
