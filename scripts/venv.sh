@@ -73,7 +73,7 @@ find_python() {
             return
         fi
     done
-    fail "needs Python $tested_version; python3 is $(python3 -V 2>/dev/null || echo 'missing'). See docs/start/install.md"
+    fail "needs Python $tested_version on PATH; python3 is $(python3 -V 2>/dev/null || echo 'missing'). See docs/start/install.md"
 }
 
 # Run the Python $1 with the other arguments. A signal that ends this script also ends it and its children.
