@@ -28,6 +28,7 @@ save ""
 appendonly no
 maxmemory {max_memory}
 maxmemory-policy volatile-ttl
+repl-backlog-size 8mb
 repl-diskless-sync-delay 0
 """
 
@@ -200,8 +201,9 @@ class RedisServers(ServerGroup):
         others = [server for server in (self.master, *self.replicas) if server is not master]
         return (
             self._info(master, "replication")["role"] == "master"
-            and all(self._replicates_from(other, master) for other in others)
+            # A restarted sentinel may still name an empty former master, which no replica must be told to follow.
             and all(self._sentinel_agrees(sentinel, master) for sentinel in self.sentinels)
+            and all(self._replicates_from(other, master) for other in others)
         )
 
     def _replicates_from(self, replica: ServerProcess, master: ServerProcess) -> bool:
