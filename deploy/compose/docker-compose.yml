@@ -110,10 +110,8 @@ x-rabbitmq: &rabbitmq
     # Each scheduler takes memory, and by default there is one for each core of the machine.
     # rabbitmq.conf explains the limit of the log.
     # RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. Older versions refuse that timeout in rabbitmq.conf.
-    # The server property tells kvcore how soon these timeouts return the messages.
     RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: >-
       +S 2:2 -kernel net_ticktime 10 -rabbit quorum_wal_max_size_bytes 32000000 -rabbit consumer_disconnected_timeout 5000
-      -rabbit server_properties [{kvcore_requeue_timeout_s,"20"}]
   mem_limit: 640m
   stop_grace_period: 60s
   command: [sh, /config/scripts/rabbitmq.sh]

@@ -47,8 +47,8 @@ _DEBIAN_BIN = "/usr/lib/rabbitmq/bin"
 class RabbitCluster(ServerGroup):
     """Three RabbitMQ disk nodes. A node counts as down after about ten seconds without a response.
 
-    If such a node responds again, the cluster detects a partition, and `autoheal` restarts the losing side. The mode
-    `pause_minority` is not used, because the node would then not rejoin until it is restarted.
+    Before RabbitMQ 4.3, `autoheal` lets such a node rejoin when it responds again. With `pause_minority`, it would need
+    a restart.
 
     Attributes:
         nodes: The nodes.
@@ -64,7 +64,7 @@ class RabbitCluster(ServerGroup):
 
     def __init__(self, folder: Path | None = None, *, default_timeouts: bool = False) -> None:
         super().__init__(folder)
-        self._timeouts = "" if default_timeouts else _format_timeouts()
+        self._timeouts = "" if default_timeouts else f"-kernel net_ticktime {_NET_TICKTIME_S} {_CONSUMER_TIMEOUT}"
         self.password = read_or_create_secret(self.folder / "password")
         self._epmd_port = free_port()
         self._epmd = self._port_mapper()
@@ -241,10 +241,3 @@ def _read_handshake(port: int) -> bytes:
     with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S) as connection:
         connection.sendall(b"AMQP\x00\x00\x09\x01")
         return connection.recv(4096)
-
-
-def _format_timeouts() -> str:
-    """Return Erlang's arguments that lower the timeouts, and announce them to kvcore: see the README of its plugin."""
-    requeue_s = 2 * _NET_TICKTIME_S  # covers 1.25 times the tick time, and the timeout of consumers
-    announcement = f'-rabbit server_properties [{{kvcore_requeue_timeout_s,"{requeue_s}"}}]'
-    return f"-kernel net_ticktime {_NET_TICKTIME_S} {_CONSUMER_TIMEOUT} {announcement}"

@@ -103,6 +103,15 @@ class Queue(Protocol):
             UnavailableError: the server does not reply, or does not know how many messages wait. Never guess zero.
         """
 
+    async def write_stats(self, *, ignore_silent: bool = False) -> QueueStats:
+        """Return the statistics of "writes" for a node that waits for the workers. By default, this calls `stats`.
+
+        Override this if the other channel or the dead letters can fail alone, and leave those out. With
+        `ignore_silent`, the result may also leave out the consumers that do not reply, and whatever they hold.
+        """
+        del ignore_silent
+        return await self.stats()
+
     @abstractmethod
     async def ping(self) -> str:
         """Return the server's name, as `Cache.ping`.

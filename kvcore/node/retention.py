@@ -67,7 +67,7 @@ class _QueueProgress:
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
-        self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=PAGE_DEADLINE_S)
+        self._stats = queue.without_breaker().guarded("stats", queue.backend.write_stats, deadline_s=PAGE_DEADLINE_S)
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
         self._sampling_since = self._now_s()

@@ -374,6 +374,28 @@ class QueueConformance(BackendConformance):
         await self._drain(queue, 2 - len(delivery.messages))
         await eventually(lambda: is_told(None), timeout_s=self.timeout_s, what="the end of the unacked write")
 
+    @pytest.mark.parametrize("ignore_silent", [False, True])
+    async def test_the_statistics_of_writes_show_what_a_live_consumer_holds(
+        self, queue: Queue, prefix: str, ignore_silent: bool
+    ) -> None:
+        """Nodes wait for the workers with `write_stats`, so it must show what `stats` shows of that channel."""
+
+        async def agree() -> bool:
+            both = await queue.stats(), await queue.write_stats(ignore_silent=ignore_silent)
+            figures = {
+                (stats.waiting["writes"], stats.unacked and stats.unacked["writes"], stats.oldest_unacked_ms)
+                for stats in both
+            }
+            return len(figures) == 1
+
+        await queue.publish("writes", [Mutation(prefix, Entry(version_at(2000)))])
+        await self._wait_for_stat(queue, "waiting", 1)
+        await eventually(agree, timeout_s=self.timeout_s, what="the waiting write in `write_stats`")
+        async with queue.consume("writes", 1) as deliveries:
+            delivery = await self._next(deliveries)
+            await eventually(agree, timeout_s=self.timeout_s, what="the unacked write in `write_stats`")
+            await delivery.settle(_results(delivery))
+
     async def test_counts_messages_and_consumers(self, queue: Queue, prefix: str) -> None:
         """The statistics eventually count the waiting messages, unacked messages and consumers of each channel."""
         assert isinstance(await queue.stats(), QueueStats)

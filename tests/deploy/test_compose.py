@@ -328,26 +328,6 @@ def test_rabbitmq_gets_the_timeout_for_consumers_in_a_form_that_all_versions_acc
     assert not re.search(r"consumer_disconnected_timeout *=", text)
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
-        "deploy/compose/docker-compose.yml",
-        "deploy/kubernetes/servers/rabbitmq.yaml",
-        "deploy/kubernetes/overlays/trial/servers.yaml",
-        "docs/deploy/bare-machines.md",
-        "plugins/queue_rabbitmq/README.md",
-    ],
-)
-def test_rabbitmq_announces_a_time_that_its_timeouts_keep(path):
-    """With a shorter time, a node would give up a lost worker before its writes are back in the queue."""
-    text = (ROOT / path).read_text(encoding="utf-8")
-
-    (tick_s,) = re.findall(r"net_ticktime (?:= )?(\d+)", text)
-    (disconnected_ms,) = re.findall(r"consumer_disconnected_timeout,? (\d+)", text)
-    (announced_s,) = re.findall(r'kvcore_requeue_timeout_s, ?"(\d+)"', text)
-    assert 1.25 * int(tick_s) + int(disconnected_ms) / 1000 < int(announced_s) <= 20
-
-
 def test_no_test_looks_for_files_above_the_repository() -> None:
     """Such a path would otherwise fail only at night, when the tests with containers run."""
     for file in ROOT.glob("tests/**/*.py"):

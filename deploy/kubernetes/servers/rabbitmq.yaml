@@ -16,10 +16,8 @@ spec:
       net_ticktime = 10
     # Quorum queues hold their log in memory, 512 MiB by default. RabbitMQ 4.2 reads the limit above, and 4.3 this one.
     # RabbitMQ 4.3 would hold the messages of a dead node's consumers for 60 s. Older versions refuse that timeout in additionalConfig.
-    # The server property tells kvcore how soon that timeout and net_ticktime return the messages.
     advancedConfig: |
-      [{rabbit, [{quorum_wal_max_size_bytes, 32000000}, {consumer_disconnected_timeout, 5000},
-                 {server_properties, [{kvcore_requeue_timeout_s, "20"}]}]}].
+      [{rabbit, [{quorum_wal_max_size_bytes, 32000000}, {consumer_disconnected_timeout, 5000}]}].
   resources:
     requests: {cpu: "1", memory: 4Gi}
     limits: {memory: 4Gi}

@@ -18,7 +18,6 @@ from kvcore_queue_rabbitmq.errors import NO_ACCESS, translate_errors
 from kvcore_queue_rabbitmq.policies import format_policy_commands, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
-from kvcore_queue_rabbitmq.silence import PROPERTY, read_requeue_timeout_s
 from kvcore_queue_rabbitmq.unacked import UnackedCounter
 
 _CONFIRM_TIMEOUT_S: Final = 3.0
@@ -71,16 +70,6 @@ async def _check_host(
     if major_and_minor < (3, 10):
         return _error(subject, "it is too old", connection.server, "upgrade to RabbitMQ 3.10 or later"), connection
 
-    properties = connection.driver.server_properties
-    if len(settings.hosts) > 1 and PROPERTY not in properties:
-        timeout_s = read_requeue_timeout_s(properties)
-        return Finding(
-            level="warning",
-            subject=subject,
-            summary=f"after the loss of a machine, transactions and listings can fail for {timeout_s:g} s",
-            evidence=f"{connection.server} does not announce {PROPERTY}",
-            remedy="lower RabbitMQ's timeouts and announce them, as the README of queue-rabbitmq shows under Server settings",
-        ), connection
     return Finding(level="ok", subject=subject, summary=f"connected to {connection.server}"), connection
 
 
@@ -113,7 +102,7 @@ def _remedy(error: Exception, settings: RabbitSettings) -> str:
             "queue.rabbitmq.tls_cert_file: see its log"
         )
 
-    return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
+    return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. A cluster needs a majority of its nodes"
 
 
 async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) -> AsyncIterator[Finding]:

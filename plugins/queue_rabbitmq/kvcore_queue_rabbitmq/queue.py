@@ -40,7 +40,7 @@ from kvcore_queue_rabbitmq.policies import PolicyGuard, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.servers import ask_broker
 from kvcore_queue_rabbitmq.settings import RabbitSettings
-from kvcore_queue_rabbitmq.silence import SilentConsumers
+from kvcore_queue_rabbitmq.silence import SilentWorkers
 from kvcore_queue_rabbitmq.unacked import UnackedCounter
 
 logger = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         self._idle_s = idle_s
         self._consumers: set[RabbitConsumer] = set()
         self._name = secrets.token_hex(8)
-        self._silent = SilentConsumers()
+        self._silent = SilentWorkers()
         self._session: Session | None = None
         self._host_errors = dict.fromkeys(settings.hosts, "not tried yet")
         self.opened = asyncio.Event()
@@ -196,11 +196,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             self._host_errors[host] = ""
 
             unacked_counter = UnackedCounter(
-                publisher_connection,
-                f"{settings.prefix}.workers",
-                self._consumers,
-                self._guard.warnings,
-                self._silent.record_reply,
+                publisher_connection, f"{settings.prefix}.workers", self._consumers, self._guard.warnings
             )
             in_background(unacked_counter.run())
             in_background(self._guard.run(consumer_connection, publisher))
@@ -301,6 +297,9 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
     async def stats(self) -> QueueStats:
         return await self.session.counter.stats()
+
+    async def write_stats(self, *, ignore_silent: bool = False) -> QueueStats:
+        return await self.session.counter.write_stats(ignore_silent=ignore_silent)
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.session.dead_letters.letters(limit)

@@ -24,7 +24,9 @@ logger = logging.getLogger(__name__)
 _REPLY_TIMEOUT_S: Final = 1.0
 """How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
 _SILENCE_S: Final = 15.0
-"""Longer than the 10 s after which each node asks again, and shorter than the 20 s after which it gives a worker up."""
+"""Longer than the 10 s after which each node asks again."""
+_OPEN_REQUESTS: Final = 256
+"""This many of the latest requests still take replies. Most requests that lack one have waited a second for it."""
 _WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
@@ -54,8 +56,6 @@ class UnackedCounter:
     Over AMQP, RabbitMQ reports only the messages that wait in a queue, not those that consumers have received. So a
     process that needs this number broadcasts a request through an exchange, and every process with consumers replies.
     `kvctl doctor` collects the warnings of all processes in the same way.
-
-    `on_late_reply` gets the name of each process that replies after `ask` has returned.
     """
 
     def __init__(
@@ -64,9 +64,7 @@ class UnackedCounter:
         exchange: str,
         consumers: Iterable[RabbitConsumer],
         warnings: Callable[[], Sequence[str]],
-        on_late_reply: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._on_late_reply = on_late_reply
         self._warnings = warnings
         self._reported_warnings: set[str] = set()
         self._connection = connection
@@ -77,7 +75,7 @@ class UnackedCounter:
         self._exchange: AbstractExchange | None = None
         self.subscribed = asyncio.Event()  # set after the first subscription
         self._bound_at = -math.inf  # when the binding was last known to work
-        self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
+        self._receivers: dict[str, Callable[[Sequence[UnackedCount]], None]] = {}  # by correlation id, oldest first
 
     async def run(self) -> None:
         """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary.
@@ -142,29 +140,41 @@ class UnackedCounter:
         self.subscribed.set()
         return requests
 
-    async def ask(self, is_complete: Callable[[Sequence[UnackedCount]], bool]) -> Sequence[UnackedCount] | None:
-        """Return the replies as soon as they are complete, or those that came in time. None: nobody could be asked."""
+    async def ask(
+        self,
+        is_enough: Callable[[Sequence[UnackedCount]], bool],
+        on_late_reply: Callable[[Sequence[UnackedCount]], None],
+    ) -> bool:
+        """Ask all consumers what they hold. Return False if the request could not be sent.
+
+        `is_enough` first gets no replies, and then the replies of each process as they arrive. This method returns when
+        that function returns True, or after a timeout. Further replies go to `on_late_reply`.
+        """
         if self._exchange is None or self._channel.is_closed:
-            return None
+            return False
 
         correlation_id = secrets.token_hex(8)
-        replies = self._replies[correlation_id] = asyncio.Queue()
-        counts: list[UnackedCount] = []
+        replies: asyncio.Queue[Sequence[UnackedCount]] = asyncio.Queue()
+        self._receivers[correlation_id] = replies.put_nowait
+        while len(self._receivers) > _OPEN_REQUESTS:
+            del self._receivers[next(iter(self._receivers))]
+
         has_asked = False
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_REPLY_TIMEOUT_S):
-                    with translate_errors("not-applied"):
-                        request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
-                        await self._exchange.publish(request, "", mandatory=False)
-                    has_asked = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+                with translate_errors("not-applied"):
+                    request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
+                    await self._exchange.publish(request, "", mandatory=False)
+                has_asked = True
 
-                    while not is_complete(counts):
-                        counts += await replies.get()
-        finally:
-            del self._replies[correlation_id]
+                latest: Sequence[UnackedCount] = ()
+                while not is_enough(latest):
+                    latest = await replies.get()
 
-        return counts if has_asked else None
+        self._receivers[correlation_id] = on_late_reply
+        while not replies.empty():
+            on_late_reply(replies.get_nowait())
+        return has_asked
 
     async def warnings(self) -> Sequence[str]:
         """Return the warnings of the processes that respond in time."""
@@ -200,13 +210,8 @@ class UnackedCounter:
             self._reported_warnings |= msgpack_decoder(set[str]).decode(reply.body)
             return
 
-        counts = msgpack_decoder(list[UnackedCount]).decode(reply.body)
-        if reply.correlation_id in self._replies:
-            self._replies[reply.correlation_id].put_nowait(counts)
-            return
-
-        for count in counts:
-            self._on_late_reply(count.name)
+        if receive := self._receivers.get(reply.correlation_id or ""):
+            receive(msgpack_decoder(list[UnackedCount]).decode(reply.body))
 
 
 async def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:

@@ -34,7 +34,7 @@ from kvcore_queue_rabbitmq.unacked import UnackedCount
 from tests.consistency.simulation.network import Network, QueueLink, run_sync
 
 _REQUEUE_TIMEOUT_S: Final = 2
-"""The time that the broker announces. It is shorter than on real servers, so that the runs stay short."""
+"""When the plugin gives up a silent worker. That is sooner than on real servers, so that the runs stay short."""
 _MAX_HOLD_S: Final = 0.9 * _REQUEUE_TIMEOUT_S
 _REPLY_TIMEOUT_S: Final = 1.0
 _SETTINGS: Final = RabbitSettings()
@@ -46,7 +46,7 @@ def simulated_plugin(now: Callable[[], float], rng: random.Random) -> Iterator[N
     """Give the plugin the clock and the random numbers of a run, and let it believe `_REQUEUE_TIMEOUT_S`."""
     with (
         patch.multiple(counts, time=SimpleNamespace(monotonic=now), random=rng),
-        patch.object(silence, "_MIN_TIMEOUT_S", 0),
+        patch.object(silence, "TIMEOUT_S", _REQUEUE_TIMEOUT_S),
     ):
         yield
 
@@ -134,7 +134,6 @@ class _Subscription:
 class _Session:
     """The parts of the plugin that `QueueCounter` calls."""
 
-    driver = SimpleNamespace(server_properties={silence.PROPERTY: str(_REQUEUE_TIMEOUT_S)})
     has_recent_confirm = False
 
     def __init__(self, link: BrokerLink) -> None:
@@ -159,11 +158,11 @@ class _Session:
         await asyncio.wait({call}, timeout=timeout_s)
         return call.done()
 
-    async def ask(self, is_complete: Callable[[Sequence[UnackedCount]], bool]) -> Sequence[UnackedCount]:
+    async def ask(self, is_enough: Callable[[Sequence[UnackedCount]], bool], on_late_reply: object) -> bool:
         replies = await self._link.call(self._broker.ask_consumers)
-        if not is_complete(replies):
+        if not (is_enough(()) or is_enough(replies)):
             await asyncio.sleep(_REPLY_TIMEOUT_S)  # the wait for the missing replies
-        return replies
+        return True
 
 
 class BrokerLink(QueueLink):
@@ -177,10 +176,13 @@ class BrokerLink(QueueLink):
         self._hold_s = broker.network.rng.choice([0, 0.5, 1, 1]) * _MAX_HOLD_S
         self.process_id = f"{name} {next(broker.numbers)}"
         session: Any = _Session(self)
-        self._counter = counts.QueueCounter(_SETTINGS, session, session, session, silence.SilentConsumers())
+        self._counter = counts.QueueCounter(_SETTINGS, session, session, session, silence.SilentWorkers())
 
     async def stats(self) -> QueueStats:
         return await self._counter.stats()
+
+    async def write_stats(self, *, ignore_silent: bool = False) -> QueueStats:
+        return await self._counter.write_stats(ignore_silent=ignore_silent)
 
     async def call[T](self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         """Send a request, which mostly needs the leader. Like the plugin, give up a connection that stays silent."""

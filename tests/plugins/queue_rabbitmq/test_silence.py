@@ -1,41 +1,35 @@
-"""A consumer that does not reply is given up only when RabbitMQ has certainly taken its messages back."""
+"""A worker that does not reply is given up after three minutes, whatever the other workers do meanwhile."""
 
 import pytest
 
-from kvcore_queue_rabbitmq.silence import SilentConsumers, read_requeue_timeout_s
+from kvcore_queue_rabbitmq.silence import SilentWorkers
 
 
 def find_given_up(*requests):
-    """Return the times of the requests that end the wait. Each is a time, the silent consumers and the repliers."""
-    consumers = SilentConsumers()
-    return [at for at, silent, repliers in requests if consumers.are_lost(silent, set(repliers), at, 20)]
+    """Return the times of the requests that end the wait. Each is a time and the number of silent workers."""
+    workers = SilentWorkers()
+    return [at for at, silent in requests if workers.are_lost(silent, at)]
 
 
 @pytest.mark.parametrize(
     ("requests", "expected"),
     [
-        pytest.param([(0, 0, "ab"), (1, 0, "a")], [0, 1], id="a worker that stops is not awaited"),
-        pytest.param([(0, 0, "ab"), (5, 1, "a"), (24, 1, "a"), (25, 1, "a"), (40, 1, "a")], [0, 25, 40], id="one"),
-        pytest.param([(0, 1, "a"), (20, 1, "a"), (30, 2, "a"), (49, 2, "a"), (50, 2, "a")], [20, 50], id="a second"),
-        pytest.param([(0, 1, "a"), (5, 2, ""), (10, 1, "a"), (20, 1, "a")], [20], id="a survivor reconnects"),
-        pytest.param([(0, 1, "ab"), (20, 1, "ab"), (21, 1, "ac"), (41, 1, "ac")], [20, 41], id="one replaces another"),
-        pytest.param([(0, 1, "a"), (20, 1, "a"), (60, 1, "a"), (80, 1, "a")], [20, 80], id="nobody asked"),
+        pytest.param([(0, 0), (5, 1), (184, 1), (185, 1), (300, 1)], [0, 185, 300], id="one"),
+        pytest.param([(0, 1), (180, 1), (200, 2), (379, 2), (380, 2)], [180, 380], id="a second"),
+        pytest.param([(0, 1), (100, 2), (101, 1), (170, 2), (171, 1), (180, 1)], [180], id="another one restarts"),
+        pytest.param([(0, 1), (100, 0), (101, 1), (280, 1), (281, 1)], [100, 281], id="it returns for a moment"),
+        pytest.param([(0, 1), (180, 1), (400, 1), (580, 1)], [180, 580], id="nobody asked"),
     ],
 )
-def test_each_silent_consumer_gets_the_whole_time(requests, expected):
-    """The number of silent consumers alone does not show that they are still the same."""
+def test_each_silent_worker_gets_the_whole_time(requests, expected):
+    """RabbitMQ needs up to 150 s to take its messages back."""
     assert find_given_up(*requests) == expected
 
 
 def test_a_worker_that_always_replies_late_is_never_given_up():
-    """It is alive, so RabbitMQ leaves it its messages."""
-    consumers = SilentConsumers()
-    for at in range(100):
-        assert not consumers.are_lost(1, set(), at, 20)
-        consumers.record_reply("slow")
-
-
-@pytest.mark.parametrize(("announced", "timeout_s"), [(None, 150), ("30", 30), ("1", 20), ("20s", 150), ("", 150)])
-def test_a_broker_can_announce_no_less_than_the_time_of_the_heartbeats(announced, timeout_s):
-    """Without a valid figure, the time outlasts RabbitMQ's default timeouts."""
-    assert read_requeue_timeout_s({} if announced is None else {"kvcore_requeue_timeout_s": announced}) == timeout_s
+    """It is alive, so RabbitMQ leaves it its messages. The time of a worker that is really lost goes on meanwhile."""
+    workers = SilentWorkers()
+    for at in range(500):
+        assert not workers.are_lost(2, at)
+        workers.correct(1)
+    assert workers.are_lost(1, 500)

@@ -24,7 +24,7 @@ class SlowQueue:
     def guarded(self, name, call, deadline_s):
         return call
 
-    async def stats(self):
+    async def write_stats(self, *, ignore_silent):
         return QueueStats(
             waiting={"writes": self.messages.qsize()},
             unacked={"writes": self.held},

@@ -43,7 +43,7 @@ spec:
         - name: RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS
           value: >-
             -ra wal_max_size_bytes 32000000 -rabbit quorum_wal_max_size_bytes 32000000 -kernel net_ticktime 10
-            -rabbit consumer_disconnected_timeout 5000 -rabbit server_properties [{kvcore_requeue_timeout_s,"20"}]
+            -rabbit consumer_disconnected_timeout 5000
       resources:
         requests: {cpu: 250m, memory: 384Mi}
 ---
