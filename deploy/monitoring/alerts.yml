@@ -380,7 +380,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorenoworker
 
       - alert: KvcoreWaitingForWorkers
-        # After the loss of a machine, this ends by itself within a minute if RabbitMQ announces its timeouts.
+        # After the loss of a machine, this ends by itself within seconds, unless Redis has lost its data.
         expr: count(kvcore_waiting_for_workers == 1) > 0
         for: 1m
         labels: {severity: critical}

@@ -26,6 +26,12 @@ resource "aws_elasticache_parameter_group" "this" {
     name  = "min-replicas-to-write"
     value = "1"
   }
+
+  # After a failover, a replica that is a little behind can follow the new primary without a full sync.
+  parameter {
+    name  = "repl-backlog-size"
+    value = "8388608"
+  }
 }
 
 # kvcore does not support cluster mode.

@@ -66,7 +66,7 @@ class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class CachePage(msgspec.Struct, frozen=True, gc=False):
-    """The first pinned entries in a range of keys: see `Pinning.pinned`.
+    """The first pinned entries in a range of keys: see `Pinning.pinned` and `Inheritance.inherited`.
 
     Attributes:
         entries: The entries by key, in the order of the range.
@@ -123,10 +123,11 @@ class Cache(Protocol):
         """Take leases, as `slots.reserve` does."""
 
     @abstractmethod
-    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool | None]:
         """Fill slots, as `slots.install` does. If an entry does not fit into the cache, empty the slot.
 
-        Return for each request whether its slot now has this version or a newer one (`slots.has_at_least`).
+        Return for each request whether its slot now has this version or a newer one (`slots.has_at_least`). For an
+        `accepted` entry, return None instead of True if a failover could lose its pin: see `Inheritance`.
         """
 
     @abstractmethod
@@ -210,4 +211,25 @@ class Pinning(Protocol):
 
     async def close_gap(self, gap: str) -> None:
         """Close the open gap if its id is `gap`. Otherwise do nothing, because the cache has lost data again since."""
+        ...
+
+
+class Inheritance(Protocol):
+    """The capability INHERITANCE of a cache with PINNING: its pins outlast a failover of the cache or of the store.
+
+    After a failover, the cache is empty and has a gap, but keeps the earlier pins apart. Such an *inherited* pin may be
+    outdated, so only `inherited` returns it, and nodes send it to the store. It outlasts `clear` and further failovers.
+    It ends with a `refresh` for its version or a newer one, or when the gap is closed.
+
+    The inheritance is *complete* if it has every acknowledged write that the store lacks, or a newer write of its key.
+    Nodes then close the gap without waiting for workers that do not reply. So `install` must return None for a pin that
+    a failover could lose, for example because no replica has it yet. The node then stores that write itself.
+    """
+
+    async def inherited(self, ranges: Sequence[KeyRange]) -> Sequence[CachePage]:
+        """Return the first inherited pins of each range, as `Pinning.pinned` does. No range is reversed.
+
+        If the cache has a gap, so has each page, unless the inheritance is complete as far as that page goes.
+        If the inheritance becomes complete later, the cache opens a gap with a new id, so that nodes look again.
+        """
         ...

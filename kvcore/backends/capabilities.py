@@ -18,6 +18,8 @@ class Capability(StrEnum):
     """A store reports its identity, and a cache or queue keeps the data of different stores apart: see `identity`."""
     PINNING = "pinning"
     """A cache shows the writes that are still queued, and keeps them until the store has them: see `Pinning`."""
+    INHERITANCE = "inheritance"
+    """A cache keeps its pins through a failover, so that nodes need not wait for lost workers: see `Inheritance`."""
     ADMINISTRATION = "administration"
     """A queue measures its lag with probes, and keeps dead letters: see `QueueAdministration`."""
     LISTING = "listing"

@@ -9,7 +9,7 @@ from typing import Any, Literal, overload
 
 import msgspec
 
-from kvcore.backends.cache import Cache, Pinning
+from kvcore.backends.cache import Cache, Inheritance, Pinning
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import ChangeLog
 from kvcore.backends.identity import IdentityTracker
@@ -130,6 +130,8 @@ def require(backend: Cache | Queue | Store, capability: Literal[Capability.STATU
 def require(backend: Cache | Queue | Store, capability: Literal[Capability.REPORTS]) -> Reports: ...
 @overload
 def require(backend: Cache, capability: Literal[Capability.PINNING]) -> Pinning: ...
+@overload
+def require(backend: Cache, capability: Literal[Capability.INHERITANCE]) -> Inheritance: ...
 @overload
 def require(backend: Queue, capability: Literal[Capability.ADMINISTRATION]) -> QueueAdministration: ...
 @overload

@@ -2,14 +2,14 @@
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import ClassVar, Final
 
 import msgspec
 import pytest
 
-from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import Cache, CachePage, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import BackendFactory, require
 from kvcore.backends.key_range import KeyRange
@@ -26,6 +26,7 @@ from kvcore.testing.waiting import cancel_midway, eventually, for_all, read_all
 SHORT_MS: Final = 60
 
 Nodes = tuple[Cache, Cache]
+FailOver = Callable[[Cache], Awaitable[object]]
 
 SLOTS: Final[dict[str, Slot]] = {
     "absent": None,
@@ -442,6 +443,65 @@ class CacheConformance(BackendConformance):
         await cache.clear()
         assert await _read_gap(cache, prefix) == ""
 
+    # --- inherited pins ---
+
+    @pytest.fixture
+    def fail_over(self) -> FailOver:
+        """Return an async function that makes a cache fail over, and returns when that cache works again."""
+        skip_without("the fixture `fail_over`", "inherited pins")
+
+    @needs(Capability.PINNING, Capability.INHERITANCE)
+    async def test_only_inherited_returns_the_pins_from_before_failovers(
+        self, cache: Cache, prefix: str, fail_over: FailOver
+    ) -> None:
+        """They outlast `clear` and a second failover. Test yourself that no loss is taken for complete."""
+        first, both, second = keys = [f"{prefix}{n}" for n in range(3)]
+        await _fill(cache, {first: Entry(version(4)), both: FIVE}, accepted=True)
+        await _fill(cache, {f"{prefix}stored": FIVE})
+        await fail_over(cache)
+        await cache.clear()
+        await _fill(cache, {both: SIX, second: SIX}, accepted=True)
+        await fail_over(cache)
+        await cache.clear()
+
+        assert await _list_inherited(cache, prefix) == {first: Entry(version(4)), both: SIX, second: SIX}
+        assert await _read_gap(cache, prefix), "a failover has opened no gap"
+        assert await _list_pinned(cache, prefix) == {}
+        assert list(await cache.read(keys)) == [None] * 3
+
+    @needs(Capability.PINNING, Capability.INHERITANCE)
+    async def test_an_inherited_pin_ends_when_the_store_has_its_version(
+        self, cache: Cache, prefix: str, fail_over: FailOver
+    ) -> None:
+        """A long inheritance comes in pages. Closing the gap ends the remaining pins."""
+        entries = {f"{prefix}{n:04}": FIVE for n in range(3000)}
+        await _fill(cache, entries, accepted=True)
+        await fail_over(cache)
+        inheritance = require(cache, Capability.INHERITANCE)
+        (page,) = await inheritance.inherited([KeyRange().with_prefix(prefix)])
+        assert page.more
+
+        older, same, newer = keys = list(entries)[:3]
+        await cache.refresh([RefreshRequest(key, version(n), None, 1) for n, key in enumerate(keys, 4)])
+        singles = await read_all(inheritance.inherited, [KeyRange.only(key) for key in keys])
+        assert [list(each.entries) for each in singles] == [[older], [], []], "a refresh has ended the wrong pins"
+        assert (await _list_inherited(cache, prefix)).keys() == entries.keys() - {same, newer}
+
+        await _close_gap(cache, prefix)
+        assert await _list_inherited(cache, prefix) == {}
+
+    @needs(Capability.PINNING, Capability.INHERITANCE)
+    async def test_a_failover_does_not_make_up_for_an_open_gap(
+        self, cache: Cache, prefix: str, fail_over: FailOver
+    ) -> None:
+        """A new cache has a gap, because it lacks the earlier writes. So what it hands over is incomplete too."""
+        inherited = partial(require(cache, Capability.INHERITANCE).inherited, [KeyRange().with_prefix(prefix)])
+        if not (await inherited())[0].gap:
+            skip_without("a new cache for each test", "an incomplete inheritance")
+
+        await fail_over(cache)
+        assert (await inherited())[0].gap, "the inheritance is taken for complete"
+
     # --- concurrency ---
 
     async def test_grants_a_lease_to_one_of_many_readers(self, nodes: Nodes, prefix: str) -> None:
@@ -631,11 +691,21 @@ async def _fill(cache: Cache, entries: Mapping[str, Entry], *, ttl_ms: int = LON
 
 
 async def _list_pinned(cache: Cache, prefix_or_range: str | KeyRange) -> dict[str, Entry]:
+    key_range = KeyRange().with_prefix(prefix_or_range) if isinstance(prefix_or_range, str) else prefix_or_range
+    return await _read_pages(require(cache, Capability.PINNING).pinned, key_range)
+
+
+async def _list_inherited(cache: Cache, prefix: str) -> dict[str, Entry]:
+    return await _read_pages(require(cache, Capability.INHERITANCE).inherited, KeyRange().with_prefix(prefix))
+
+
+async def _read_pages(
+    list_pins: Callable[[Sequence[KeyRange]], Awaitable[Sequence[CachePage]]], rest: KeyRange
+) -> dict[str, Entry]:
     """Return the entries of all pages."""
-    rest = KeyRange().with_prefix(prefix_or_range) if isinstance(prefix_or_range, str) else prefix_or_range
     entries: dict[str, Entry] = {}
     while True:
-        (page,) = await require(cache, Capability.PINNING).pinned([rest])
+        (page,) = await list_pins([rest])
         entries.update(page.entries)
         if not page.more:
             return entries

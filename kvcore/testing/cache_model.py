@@ -31,7 +31,7 @@ def transition(slot: Slot, request: Request) -> tuple[Slot, Reservation | bool]:
             return slots.refresh(slot, stored, fresh, lease_id), slots.is_stale(slot, stored)
 
 
-async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | bool]:
+async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | bool | None]:
     """Send requests that are all of one sort in one call, and return the results."""
     reserves = [request for request in requests if isinstance(request, ReserveRequest)]
     installs = [request for request in requests if isinstance(request, InstallRequest)]

@@ -14,6 +14,7 @@ _SUBJECTS: Final = {
     Capability.STATUS: "the state of connections and servers",
     Capability.REPORTS: "the reports of processes",
     Capability.PINNING: "pinned entries",
+    Capability.INHERITANCE: "inherited pins",
     Capability.ADMINISTRATION: "probes and dead letters",
     Capability.LISTING: "listings of keys",
     Capability.FENCES: "prefix fences",

@@ -57,7 +57,7 @@ _PLUGIN_TASKS: Final = {
     "Connect to a server": "parse_url_query load_tls_context ReloadedFile ReloadedFiles exponential_delays",
     "Recognize the store": "StoreIdentity IdentityTracker derive_store_id STORE_UNKNOWN",
     "Write a cache": """Cache ReserveRequest Reservation InstallRequest RefreshRequest CacheStats
-        Pinning CachePage Slot slots""",
+        Pinning Inheritance CachePage Slot slots""",
     "Write a queue": """Queue Channel Message Delivery QueueAdministration QueueStats DeadLetter oldest_write_ms
         read_oldest_version""",
     "Write a store": """Store ApplyResult ApplyStatus evaluate_mutation Transaction Snapshot Commit SavedResult

@@ -27,6 +27,7 @@ maxmemory $CACHE_MAX_MEMORY
 maxmemory-policy volatile-ttl
 min-replicas-to-write 1
 min-replicas-max-lag 10
+repl-backlog-size 8mb
 save ""
 dir /tmp
 # A copy of the master would not fit into /tmp.

@@ -30,6 +30,7 @@ data:
     maxmemory 1gb
     maxmemory-policy volatile-ttl
     min-replicas-to-write 1
+    repl-backlog-size 8mb
     save ""
     appendonly no
 ---

@@ -7,7 +7,7 @@ first. Every request that reads the store first lets `Backlog` bring the store u
   worker applies the same write later, the store already has its version, and nothing changes.
 * If the cache is unreachable or has a gap, it cannot say what is queued. The request then waits for the workers
   (`drain`), and fails if they take too long. That the invalidator does not trust the cache is no such reason, because
-  clearing the cache keeps the pins.
+  clearing the cache keeps the pins. After a failover, `inheritance` closes the gap even if a worker is lost.
 * If there is no cache, or it cannot pin, nodes queue no writes. But earlier processes may have done so, and therefore
   requests wait for the workers until this process has seen the queue drained once. Plain reads wait too, but only
   while the queue shows writes, so that they go on if the queue is down.
@@ -36,6 +36,7 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.drain import QueueDrain
+from kvcore.node.writes.inheritance import InheritedPins
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class Backlog:
     Attributes:
         may_exist: This node or another one may have queued writes. Otherwise the methods do nothing.
         has_queue: This node has a queue. Otherwise it cannot wait for the workers, and sees only the pinned writes.
+        inherited: Stores the pins from before a failover, if the cache keeps them. Its `run` must run too.
         started: Set once `run` has tried to find out whether writes from before the start are still queued.
     """
 
@@ -81,10 +83,17 @@ class Backlog:
         self._direct_writer = direct_writer
         self._now_s = asyncio.get_running_loop().time
 
+        self.inherited: InheritedPins | None = None
+        if queue is not None and self._pins is not None and self._pins.inherited is not None:
+            drain = QueueDrain(queue, clock, ignore_silent=True)
+            self.inherited = InheritedPins(self._pins, self._pins.inherited, drain, self._apply)
+
     async def aclose(self) -> None:
         """Stop waiting for the workers."""
         if self._drain is not None:
             await self._drain.aclose()
+        if self.inherited is not None:
+            await self.inherited.aclose()
 
     @property
     def holds_up_plain_reads(self) -> bool:
@@ -145,15 +154,20 @@ class Backlog:
         return last_keys
 
     async def _store(self, writes: Sequence[Mutation]) -> None:
+        rejected = await self._apply(writes)
+
+        # A rejected write may have replaced the pin of an earlier write of its key, which only a worker has now.
+        if rejected and self._drain is not None:
+            with outcome_not_applied():
+                await self.wait_for_workers()
+                await self._cache.refresher.invalidate((write.key, just_above(write.version)) for write in rejected)
+
+    async def _apply(self, writes: Sequence[Mutation]) -> list[Mutation]:
+        """Send pinned writes to the store, and return those that it has rejected."""
         with outcome_not_applied():  # these writes belong to other requests
             results = await self._direct_writer.store_mutations(writes, self._now_s() + self._deadline_s)
             pairs = zip(writes, map(unwrap, results), strict=True)
-            rejected = [write for write, result in pairs if result.status is ApplyStatus.REJECTED]
-
-            # A rejected write may have replaced the pin of an earlier write of its key, which only a worker has now.
-            if rejected and self._drain is not None:
-                await self.wait_for_workers()
-                await self._cache.refresher.invalidate((write.key, just_above(write.version)) for write in rejected)
+            return [write for write, result in pairs if result.status is ApplyStatus.REJECTED]
 
     async def wait_for_workers(self) -> None:
         """Wait until the workers have stored all writes that were acknowledged before this call."""
@@ -170,7 +184,7 @@ class Backlog:
         except TimeoutError:
             message = f"{reason}: the workers have not stored them within {self._wait_s:g} s"
             if self._drain.has_silent_worker:
-                message += " (a worker does not reply; if it is lost, this ends when the queue takes its writes back)"
+                message += " (a worker does not reply; if it is lost, this ends when the queue gives it up)"
             raise UnavailableError(f"{message}, see `kvctl status`", outcome="not-applied") from None
         except UnavailableError as error:
             message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
@@ -198,13 +212,7 @@ class Backlog:
 
     async def _close_gap(self, pins: CachePins, drain: QueueDrain) -> None:
         """Close the cache's gap, if it has one, as soon as the store has all writes that the cache may lack."""
-        try:
-            gap = (await pins.read_page()).gap
-        except UnavailableError:
-            # A gap usually follows. Begin now, because a queue times the silence of a lost worker from the first look.
-            await drain.wait()
-            raise
-
+        gap = (await pins.read_page()).gap
         if gap:
             await drain.wait()
             await pins.close_gap(gap)

@@ -16,6 +16,7 @@ CAPABILITIES = frozenset(
         Capability.REPORTS,
         Capability.IDENTITY,
         Capability.PINNING,
+        Capability.INHERITANCE,
     }
 )
 

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from redis import exceptions
 from redis.asyncio import Redis
@@ -12,16 +12,19 @@ from redis.asyncio import Redis
 from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbidden
-from kvcore_cache_redis.master import check_commands, read_saved_identity
+from kvcore_cache_redis.master import allows_wait, check_commands, read_saved_identity
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 _Info = Mapping[str, Any]
+_MIN_BACKLOG_BYTES: Final = 8_000_000
+_LOSES_PINS: Final = "makes requests wait for the workers, and up to 3 minutes for a lost one"
 
 
 class _Examination:
     """The findings about one server or Sentinel.
 
     Attributes:
+        remarks: What it lacks, although that is no fault. They are shown if there are no findings.
         ahead_ms: How far its clock is ahead of this machine's.
         master: The master that a Sentinel names.
         replicas: The replicas that a Sentinel knows.
@@ -30,6 +33,7 @@ class _Examination:
     def __init__(self, subject: str) -> None:
         self.subject = subject
         self.findings: list[Finding] = []
+        self.remarks: list[str] = []
         self.ahead_ms: int | None = None
         self.master: Address | None = None
         self.replicas: Sequence[Address] = ()
@@ -117,10 +121,11 @@ async def _examine(
 
             await check(examination, client, info, settings)
 
-        if not examination.findings and not info:
-            examination.add("ok", "it works; its settings were not checked, because it forbids INFO", "")
-        elif not examination.findings:
-            examination.add("ok", f"{info.get('role', 'Sentinel')}, version {info.get('redis_version')}", "")
+        if not examination.findings:
+            state = "it works; its settings were not checked, because it forbids INFO"
+            if info:
+                state = f"{info.get('role', 'Sentinel')}, version {info.get('redis_version')}"
+            examination.add("ok", "; ".join([state, *examination.remarks]), "")
     except DRIVER_ERRORS as error:
         explanation, remedy = explain(error)
         examination.add("error", explanation, describe(error), remedy)
@@ -206,6 +211,7 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
         return
 
     await check_commands(client, settings.namespace)
+    await _check_inheritance(examination, client, info, settings)
     if settings.sentinels and info.get("connected_slaves") == 0:
         remedy = "start the replicas; if they run, check that their `masterauth` is the master's password"
         examination.add("warning", "no replica is connected", "connected_slaves 0", remedy)
@@ -214,6 +220,29 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
     if settings.sentinels and info and "min_slaves_good_slaves" not in info:
         remedy = "set `min-replicas-to-write 1` and `min-replicas-max-lag 10`"
         examination.add("warning", "it would accept writes without any replica", "min-replicas-to-write 0", remedy)
+
+
+async def _check_inheritance(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:
+    """Say what the master lacks to hand its pins over to a replica."""
+    allowed = {"INFO": bool(info), "WAIT": await allows_wait(client)}
+    forbidden = [command for command, is_allowed in allowed.items() if not is_allowed]
+    has_replicas = bool(settings.sentinels or info.get("connected_slaves"))
+
+    # A replica that is further behind than this needs a full sync after a failover, and so proves nothing.
+    backlog_bytes = info.get("repl_backlog_size", _MIN_BACKLOG_BYTES)
+    if info.get("connected_slaves", 0) > 1 and backlog_bytes < _MIN_BACKLOG_BYTES:
+        summary = f"its replication backlog is small, so a failover during large writes {_LOSES_PINS}"
+        remedy = "set `repl-backlog-size 8mb` on every server"
+        examination.add("warning", summary, f"repl-backlog-size {backlog_bytes}", remedy)
+
+    if forbidden and has_replicas:
+        summary = f"it forbids {' and '.join(forbidden)}, so a failover {_LOSES_PINS}"
+        rules = " ".join(f"+{command.lower()}" for command in forbidden)
+        examination.add("warning", summary, "", f"add the ACL rules `{rules}` to the user, and rename no such command")
+    elif forbidden:
+        examination.remarks.append(f"it forbids {' and '.join(forbidden)}, so a restart or a failover {_LOSES_PINS}")
+    elif not has_replicas:
+        examination.remarks.append(f"it has no replica, so a restart {_LOSES_PINS}")
 
 
 async def _check_replica(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:

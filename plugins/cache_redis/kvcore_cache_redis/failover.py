@@ -71,6 +71,7 @@ class MasterMonitor:
 
         self._master: Master | None = None
         self._latest_master: Master | None = None
+        self._is_being_replaced = False  # a Sentinel has begun a failover, and still names the former master
         self._reason = _CLOSED
         self._failure_count = 0  # failed checks and searches in a row
         self._down_until = -math.inf  # until when calls fail at once if there is no master
@@ -175,6 +176,7 @@ class MasterMonitor:
             self._tracker.compared.set()
 
             master.checked_at = requested_at
+            self._update_quorum(master)
             self._master = master
             self._reason = _CLOSED
             self.is_cluster = self.is_unusable = False
@@ -211,8 +213,8 @@ class MasterMonitor:
             UnavailableError: The server has failed, or is not the master any more.
         """
         was_checked = master.is_checked(self._now_s())
-        check_error, addresses = await asyncio.gather(
-            master.check(), self._find_master_addresses(), return_exceptions=True
+        check_error, addresses, _ = await asyncio.gather(
+            master.check(), self._find_master_addresses(), master.look_for_followers(), return_exceptions=True
         )
 
         if check_error is not None:
@@ -220,12 +222,19 @@ class MasterMonitor:
             if not is_tolerated:
                 raise check_error
 
+        self._update_quorum(master)
         if isinstance(addresses, UnavailableError):
             return  # if no Sentinel replies, keep using the master
         if isinstance(addresses, BaseException):
             raise addresses
         if master.address not in addresses:
             raise UnavailableError(f"the Sentinels have replaced {master}", outcome="not-applied")
+
+    def _update_quorum(self, master: Master) -> None:
+        """Call this when both the master and the Sentinels have replied, because a promoted replica looks lost."""
+        master.quorum.record_check(
+            master.in_sync, is_being_replaced=self._is_being_replaced, requested_at=master.checked_at
+        )
 
     async def _find_master_addresses(self) -> Sequence[Address]:
         """Return the address of the master, or several addresses if the Sentinels disagree.
@@ -239,6 +248,7 @@ class MasterMonitor:
 
         replies = await asyncio.gather(*(self._query_sentinel(sentinel) for sentinel in self._sentinels))
         valid_replies = [reply for reply in replies if isinstance(reply, _SentinelReply)]
+        self._is_being_replaced = any(reply.is_being_replaced for reply in valid_replies)
         if not valid_replies:
             raise UnavailableError("; ".join(map(str, replies)), outcome="not-applied")
 
@@ -268,7 +278,8 @@ class MasterMonitor:
         except UnavailableError as error:
             return error
 
-        return _SentinelReply(state["config-epoch"], Address(host, port))
+        is_being_replaced = "failover_in_progress" in state["flags"] and (host, port) == (state["ip"], state["port"])
+        return _SentinelReply(state["config-epoch"], Address(host, port), is_being_replaced)
 
     def _wake_calls(self) -> None:
         """Let the calls that wait in `master` look at the result of a check or search."""
@@ -283,7 +294,8 @@ class MasterMonitor:
 
 
 class _SentinelReply(NamedTuple):
-    """The reply of a Sentinel: its configuration epoch, and the master."""
+    """The reply of a Sentinel: its configuration epoch, the master, and whether it is about to replace that master."""
 
     epoch: int
     master: Address
+    is_being_replaced: bool

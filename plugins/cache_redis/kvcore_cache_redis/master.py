@@ -5,7 +5,7 @@ snapshot, and a promoted replica may have missed the last writes. For example, a
 version 5, the master fails before replicating that, and the promoted replica serves version 4 again. To prevent this,
 the name of every slot contains the name of a *generation*. A restart or a promotion begins a new generation, so the
 nodes see an empty cache, and the first node clears the old slots. `lua/generation.lua` detects this in the server, from
-the run id and the replication ids that INFO shows.
+the run id and the replication ids that INFO shows. Only the pins are handed over: see `inheritance`.
 
 If the server forbids INFO, a generation gets a random name and a *marker*: a small script that contains this name.
 Since version 7.0, Redis neither saves nor replicates scripts. So a server that no longer knows the marker has been
@@ -16,13 +16,14 @@ writes that the promoted database lacks.
 
 The hash `<namespace>.era` is the *record* of the current generation. It also holds the newest identity of the store,
 the counters for the statistics, and the checkpoint, in a field that is named after the generation. The namespace ends
-with the id of the store.
+with the id of the store. `<namespace>.replicas` and `<namespace>.check` belong to `lua/replicas.lua`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -37,8 +38,12 @@ from redis.asyncio.connection import Connection
 from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
+from kvcore_cache_redis.inheritance import count_followers
 from kvcore_cache_redis.pool import Pool
+from kvcore_cache_redis.replicas import WAIT_TIMEOUT_MS, ReplicaQuorum
 from kvcore_cache_redis.settings import Address, RedisSettings
+
+logger = logging.getLogger(__name__)
 
 Argument = str | bytes | int
 
@@ -59,17 +64,18 @@ def _digest(script: str) -> str:
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
-_GENERATION: Final = Script("generation")
+_GENERATION: Final = Script("replicas", "ancestors", "generation")
 _CHECKPOINT: Final = Script("checkpoint")
 _COUNTERS: Final = Script("counters")
 _CHECK_COMMANDS: Final = Script("check_commands")
 _REPORTS: Final = Script("reports")
+_INDEX_SUFFIX: Final = "!pinned"
 _MARKER: Final = "return 'kvcore era {}'"
 
 
 def _check_keys(namespace: str) -> tuple[str, ...]:
     """Return the key of the generation's record, an unused key, and an unused key that is named like a slot."""
-    return f"{namespace}.era", f"{namespace}.check", f"{namespace}:check"
+    return f"{namespace}.era", f"{namespace}.unused", f"{namespace}:check"
 
 
 async def read_saved_identity(client: Redis, namespace: str, store_id: str) -> StoreIdentity | None:
@@ -89,6 +95,15 @@ async def check_commands(client: Redis, namespace: str, timeout_s: float | None 
             await execute(*command, len(keys), *keys)
 
 
+async def allows_wait(client: Redis) -> bool:
+    """Return False if the master forbids WAIT. Raises the other errors of redis-py."""
+    try:
+        await client.wait(0, 1)
+    except exceptions.ResponseError:
+        return False
+    return True
+
+
 async def _execute(connection: Connection, *command: Argument) -> Any:
     await connection.send_command(*command)
     return await connection.read_response()
@@ -102,6 +117,37 @@ class Counts(NamedTuple):
     evictions: int
 
 
+class _CheckReply(NamedTuple):
+    """The reply of generation.lua.
+
+    Attributes:
+        generation: The server's generation.
+        name: A digest of that generation and the store's identity, which is part of the name of each slot.
+        is_new: Other nodes may still be using the previous generation.
+        needs_marker: The server forbids INFO, so the caller must check the generation's marker.
+        newest_store: The newest identity of the store, or an empty string.
+        in_sync: The number of replicas that are in sync, or None if the caller is not to wait for replicas.
+        ancestors: The indexes of the generation's ancestors that may still have pins.
+        lacks_followers: The inheritance is complete if more replicas turn out to have followed this master.
+        doubt: If this call has begun a generation whose inheritance is incomplete, the reason. Otherwise empty.
+    """
+
+    generation: str
+    name: str
+    is_new: int
+    needs_marker: int
+    newest_store: str
+    in_sync: int | None
+    ancestors: Sequence[str]
+    lacks_followers: int
+    doubt: str
+
+
+def prefix_of(index: str) -> str:
+    """Return the first part of the keys of the slots that an index lists."""
+    return index.removesuffix(_INDEX_SUFFIX) + ":"
+
+
 class Master:
     """A server that should be the master. Use it only after a successful `check`.
 
@@ -110,6 +156,9 @@ class Master:
         namespace: The first part of all keys.
         prefix: The first part of the keys of all slots.
         index: The key of the index of pinned entries. No scan for slots finds it.
+        ancestors: The indexes of the ancestors that had pins at the last check.
+        in_sync: The number of replicas that were in sync at the last check, or None if writes wait for no replicas.
+        quorum: For how many replicas an accepted write waits.
         checked_at: When the last successful check began, by the event loop's clock.
         usable_at: When this node may start to use the cache, by the same clock. Until then, other nodes may still be
             using the previous generation.
@@ -122,6 +171,9 @@ class Master:
         self.address = address
         self.client = connector.client(address)
         self.prefix = self.index = ""
+        self.ancestors: Sequence[str] = ()
+        self.in_sync: int | None = None
+        self.quorum = ReplicaQuorum()
         self.checked_at = self.usable_at = 0.0
         self.check_requested = asyncio.Event()
         self.pool = Pool(self._connect, settings.max_connections, connector.timeout_s)
@@ -131,8 +183,13 @@ class Master:
         self.namespace = settings.namespace if self._store is None else f"{settings.namespace}:{self._store.id}"
         self._timeout_s = connector.timeout_s
         self._generation = ""  # the server's generation at the first check
-        self._name = ""  # a digest of that generation and the store's identity, which is part of `prefix`
+        self._name = ""
         self._must_check_commands = True
+        self._may_wait = False
+        self._connector = connector
+        self._may_ask_replicas = bool(settings.sentinels)  # the replicas of a provider are not meant for clients
+        self._lacks_followers = False
+        self._followers = 0
 
         record_key, unused_key, _ = _check_keys(self.namespace)
         self._generation_keys = (record_key, unused_key)
@@ -156,22 +213,33 @@ class Master:
             if self._must_check_commands:
                 await check_commands(self.client, self.namespace, self._timeout_s)
                 self._must_check_commands = False
-            generation, is_new = await self._current_generation(self.client.execute_command)
+            if not self._may_wait:
+                async with asyncio.timeout(self._timeout_s):
+                    self._may_wait = await allows_wait(self.client)
+            reply = await self._ask_generation(self.client.execute_command)
 
         is_first_check = not self._generation
         if is_first_check:
-            self._generation = generation
-            self._name = _digest(f"{generation} {self._store}")[:16]
-            self.prefix = f"{self.namespace}:{self._name}:"
-            self.index = f"{self.namespace}:{self._name}!pinned"
+            self._generation = reply.generation
+            self._name = reply.name
+            self.index = f"{self.namespace}:{self._name}{_INDEX_SUFFIX}"
+            self.prefix = prefix_of(self.index)
             # Other nodes may use the previous generation until their last check runs out, so wait that long.
             self.usable_at = loop.time() + CHECK_VALID_S
 
-        self._check_generation(generation)
+        self._check_generation(reply.generation)
         # There is no need to wait if there was no previous generation, or if a node has already waited.
-        if not is_new:
+        if not reply.is_new:
             self.usable_at = min(self.usable_at, loop.time())
+        self.ancestors = reply.ancestors
+        self._lacks_followers = bool(reply.lacks_followers)
+        self.in_sync = reply.in_sync
         self.checked_at = requested_at
+
+    async def look_for_followers(self) -> None:
+        """If the last check has asked for followers, count them for the next check: see `inheritance`."""
+        if self._lacks_followers and self._may_ask_replicas:
+            self._followers = await count_followers(self.client, self._connector)
 
     def check_store(self) -> None:
         """Raise `UnavailableError` if the store's identity has changed since this object was created."""
@@ -193,9 +261,39 @@ class Master:
         """Run a script on the slots of these keys, and return its reply as `execute` does."""
         return self._evaluate(script, [self.prefix + key for key in keys], arguments)
 
-    def run_with_index(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Awaitable[Any]:
-        """Like `run`, but with the index of pinned entries as the script's last key."""
-        return self._evaluate(script, [*[self.prefix + key for key in keys], self.index], arguments)
+    def run_with_index(
+        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument], index: str = ""
+    ) -> Awaitable[Any]:
+        """Like `run`, but with the index of pinned entries as the script's last key. `index` chooses an ancestor."""
+        prefix = prefix_of(index) if index else self.prefix
+        return self._evaluate(script, [*[prefix + key for key in keys], index or self.index], arguments)
+
+    async def run_replicated(
+        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]
+    ) -> tuple[Any, bool]:
+        """Like `run_with_index`, but also return whether the next generation would inherit what the script has pinned.
+
+        Without replicas, that is always taken for granted.
+        """
+        replicas = self.quorum.size
+        if not replicas:
+            reply = await self.run_with_index(script, keys, arguments)
+            is_replicated = replicas is None
+        else:
+            slots = [*[self.prefix + key for key in keys], self.index]
+            reply, acknowledged = await self._evaluate(script, slots, arguments, replicas)
+            is_replicated = acknowledged >= replicas
+            if not is_replicated:
+                self.quorum.record_miss()
+                self.check_requested.set()
+
+        # If the check has run out, a new generation on this server may have read the pins of this one already.
+        return reply, is_replicated and self.is_checked(asyncio.get_running_loop().time())
+
+    async def list_ancestors(self) -> list[str]:
+        """Return the indexes of all ancestors, including those without pins."""
+        members: list[bytes] = await self.execute("ZRANGEBYLEX", self.index, "[\x01", "(\x02")
+        return [member[1:].decode() for member in members]
 
     async def checkpoint(self) -> str:
         """Return the checkpoint of this generation, or an empty string."""
@@ -225,30 +323,43 @@ class Master:
         version: bytes = await self._evaluate(_CHECK_COMMANDS, _check_keys(self.namespace), [])
         return version.decode()
 
-    async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
+    async def _evaluate(
+        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument], replicas: int = 0
+    ) -> Any:
         command = (len(keys), *keys, *arguments)
         try:
-            return await self.execute("EVALSHA", script.digest, *command)
+            return await self.execute("EVALSHA", script.digest, *command, replicas=replicas)
         except UnavailableError as error:
             if not isinstance(error.__cause__, exceptions.NoScriptError):
                 raise
-            return await self.execute("EVAL", script.text, *command)  # this also loads the script for later calls
+            # This also loads the script for later calls.
+            return await self.execute("EVAL", script.text, *command, replicas=replicas)
 
-    async def execute(self, *command: Argument) -> Any:
+    async def execute(self, *command: Argument, replicas: int = 0) -> Any:
         """Send a command and return its reply, with strings as bytes.
+
+        With `replicas`, send WAIT in the same round trip, and return the reply and how many replicas have acknowledged.
 
         Raises:
             UnavailableError: The server cannot be reached, or refuses the command.
         """
         connection = await self.pool.acquire()
-        is_reply_due = False
+        due_replies = 0
 
         try:
             # Bypass the client of redis-py. For a command with 256 keys, that takes 0.2 ms of CPU time instead of 1 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
+            if replicas:
+                packed += pack_command(("WAIT", replicas, WAIT_TIMEOUT_MS))  # type: ignore[arg-type]  # as above
+            due_replies = 2 if replicas else 1
+
             try:
                 await connection.send_packed_command(packed, check_health=False)
-                return await connection.read_response(disable_decoding=True, disconnect_on_error=False)
+                reply = await connection.read_response(disable_decoding=True, disconnect_on_error=False)
+                due_replies -= 1
+                if replicas:
+                    reply = reply, await self._read_acknowledged(connection)
+                    due_replies -= 1
             # Not `translate_errors`, because a context manager would add a tenth to the CPU time of a command.
             except DRIVER_ERRORS as error:
                 raise to_unavailable(error, str(self), "unknown") from error
@@ -258,20 +369,30 @@ class Master:
             self.check_requested.set()
 
             # The connection stays usable if its reply is still to come, or if the server has replied with an error.
-            is_reply_due = isinstance(error, asyncio.CancelledError)
-            if not (is_reply_due or isinstance(error.__cause__, exceptions.ResponseError)):
+            if isinstance(error.__cause__, exceptions.ResponseError):
+                due_replies -= 1
+            elif not isinstance(error, asyncio.CancelledError):
                 await connection.disconnect(nowait=True)
             raise
         finally:
-            self.pool.release(connection, is_reply_due=is_reply_due)
+            self.pool.release(connection, due_replies=due_replies)
+        return reply
+
+    async def _read_acknowledged(self, connection: Connection) -> Any:
+        """Return the reply to WAIT. If the server has begun to forbid that command, the next check finds out."""
+        try:
+            return await connection.read_response(disconnect_on_error=False)
+        except exceptions.ResponseError:
+            self._may_wait = False
+            return 0
 
     async def aclose(self, reason: str) -> None:
         """Close all connections. Waiting calls fail with `reason`."""
         await self.pool.aclose(reason)
         await close(self.client)
 
-    async def _current_generation(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
-        """Return the server's generation, and whether other nodes may still be using the previous generation."""
+    async def _ask_generation(self, execute: Callable[..., Awaitable[Any]]) -> _CheckReply:
+        """Run generation.lua, and pass the store's newest identity on to the tracker."""
 
         async def ask(*command: Argument) -> Any:
             async with asyncio.timeout(self._timeout_s):
@@ -279,23 +400,28 @@ class Master:
 
         # Once this node has waited out a new generation, tell the script, which then stops calling it new.
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
-        command: list[Argument] = ["EVAL", _GENERATION.text, 2, *self._generation_keys]
+        # The canary has the name of the key that release 0.7 deletes at each check: see `inheritance`.
+        keys = (*self._generation_keys, f"{self.namespace}.replicas", f"{self.namespace}.check")
+        command: list[Argument] = ["EVAL", _GENERATION.text, len(keys), *keys, self.namespace]
+        command += (f"{self.address.host}:{self.address.port}", int(self._may_wait), self._followers)
         command += (awaited_generation, str(self._store or ""))
-        generation, is_new, needs_marker, newest_store = await ask(*command)
+        reply = _CheckReply(*await ask(*command))
 
         # If the server forbids INFO, a small script marks the generation. Redis neither saves nor replicates scripts,
         # so a missing marker means a restart or a promotion. Then load a new marker and begin its generation.
-        if needs_marker:
+        if reply.needs_marker:
             try:
-                await ask("EVALSHA", _digest(_MARKER.format(generation)), 0)
+                await ask("EVALSHA", _digest(_MARKER.format(reply.generation)), 0)
             except exceptions.NoScriptError:
                 successor = secrets.token_hex(8)
                 await ask("EVAL", _MARKER.format(successor), 0)
-                generation, is_new, _, newest_store = await ask(*command, generation, successor)
+                reply = _CheckReply(*await ask(*command, reply.generation, successor))
 
-        if newest_store:
-            self._tracker.observe(StoreIdentity.parse(newest_store))
-        return generation, bool(is_new)
+        if reply.doubt:
+            logger.warning("%s may lack queued writes, so requests wait for all workers, if any: %s", self, reply.doubt)
+        if reply.newest_store:
+            self._tracker.observe(StoreIdentity.parse(reply.newest_store))
+        return reply
 
     def _check_generation(self, generation: str) -> None:
         self.check_store()
@@ -311,8 +437,8 @@ class Master:
             with translate_errors(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
                     await connection.connect()  # type: ignore[no-untyped-call]  # of redis-py
-                generation, _ = await self._current_generation(partial(_execute, connection))
-            self._check_generation(generation)
+                reply = await self._ask_generation(partial(_execute, connection))
+            self._check_generation(reply.generation)
         except BaseException:  # close it after a cancellation too; the error is raised again
             self.check_requested.set()
             await connection.disconnect(nowait=True)

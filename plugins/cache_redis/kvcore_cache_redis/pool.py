@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from redis.asyncio.connection import Connection
+from redis.exceptions import ResponseError
 
 from kvcore.plugin import UnavailableError
 from kvcore_cache_redis.connection import close
@@ -70,23 +71,25 @@ class Pool:
             await connection.disconnect(nowait=True)  # it is closed, or has data that belongs to no call
             self.release(connection)
 
-    def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:
-        """Give a connection back, even a closed one. `is_reply_due`: its call was cancelled before the reply came."""
-        if is_reply_due and connection.is_connected and not self._close_reason:
-            task = asyncio.create_task(self._reclaim(connection))
+    def release(self, connection: Connection, *, due_replies: int = 0) -> None:
+        """Give a connection back, even a closed one. `due_replies`: its call has ended before these replies came."""
+        if due_replies and connection.is_connected and not self._close_reason:
+            task = asyncio.create_task(self._reclaim(connection, due_replies))
             self._reclaiming.add(task)
             task.add_done_callback(self._reclaiming.discard)
-        elif connection.is_connected and not is_reply_due:
+        elif connection.is_connected and not due_replies:
             self._free.put_nowait(connection)
         elif not self._close_reason:  # if the pool is closing, `aclose` closes the connection
             self._connections.discard(connection)
             self._open_more()
 
-    async def _reclaim(self, connection: Connection) -> None:
-        """Read and discard the reply to a cancelled call, then give its connection back."""
+    async def _reclaim(self, connection: Connection, due_replies: int) -> None:
+        """Read and discard the replies to a call that has ended, then give its connection back."""
         with suppress(*DRIVER_ERRORS):  # redis-py closes the connection unless it has read the whole reply
             async with asyncio.timeout(self._timeout_s):
-                await connection.read_response(disable_decoding=True)
+                for _ in range(due_replies):
+                    with suppress(ResponseError):
+                        await connection.read_response(disable_decoding=True)
         self.release(connection)
 
     async def aclose(self, reason: str) -> None:

@@ -12,7 +12,8 @@ version, that no lease outlives its attempt while the cache is reachable, that n
 a transaction fail with 503.
 
 In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`. In
-others, the queue answers like RabbitMQ, and loses its leader or a worker's machine: see `broker`.
+others, the queue answers like RabbitMQ, and loses its leader or a worker's machine: see `broker`. And the cache may
+have a replica that is promoted or cut off, or may restart from an old snapshot: see `replicas`.
 
 `retention` simulates expiry and the purge, `near_cache` the clients' near cache, `history` versions and undo, and
 `repairs` a restored store and faults of the repairer. Not simulated: HTTP, and a queue that loses confirmed data.
@@ -71,6 +72,7 @@ from tests.consistency.simulation.network import (
     run_sync,
     server_capabilities,
 )
+from tests.consistency.simulation.replicas import ReplicatedCache
 from tests.consistency.transactions import Outcome, TransactionClient, record_transaction, to_checker_condition
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
@@ -89,6 +91,7 @@ _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "w
 _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
 _FAILOVERS = ("failover", "former primary")
 _BROKER_FAULTS = ("no leader", "lost worker")
+_REPLICA_FAULTS = ("promotion", "cut replica", "old snapshot")
 _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
@@ -166,7 +169,7 @@ class Run:
     @property
     def has_faults(self) -> bool:
         """Whether a fault is more than benign."""
-        return any(fault in _FAULTS + _FAILOVERS + _BROKER_FAULTS for fault in self.faults)
+        return any(fault in _FAULTS + _FAILOVERS + _BROKER_FAULTS + _REPLICA_FAULTS for fault in self.faults)
 
 
 @dataclass
@@ -217,9 +220,11 @@ class SimulatedCluster:
         self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
 
     def _create_cache(self) -> MemoryCache:
-        cache = MemoryCache(
-            MemoryCacheSettings(max_keys=0 if "full cache" in self.run.faults else 99), clock_s=self.now
-        )
+        settings = MemoryCacheSettings(max_keys=0 if "full cache" in self.run.faults else 99)
+        if not set(_REPLICA_FAULTS).isdisjoint(self.run.faults):
+            return ReplicatedCache(settings, clock_s=self.now, name=next(self._cache_numbers))
+
+        cache = MemoryCache(settings, clock_s=self.now)
         cache._gap = f"new {next(self._cache_numbers)}"  # as in Redis, the gaps of two generations differ
         return cache
 
@@ -319,6 +324,14 @@ class SimulatedCluster:
             await self.evict(rng.choice(self.keys))
         elif fault in ("cache loss", "checkpoint loss"):
             await self._damage_cache(fault)
+        elif fault == "cut replica":
+            self.run.events.append((self.now(), fault, duration_s))
+            cache = self.cache
+            cache.cut_count += 1
+            await asyncio.sleep(duration_s)
+            cache.cut_count -= 1
+        elif fault in _REPLICA_FAULTS:
+            self._replace_master(fault)
         elif fault in _BROKER_FAULTS:
             await self._lose_machine(fault, duration_s)
         elif fault == "partition":
@@ -347,6 +360,14 @@ class SimulatedCluster:
             await self.cache.clear()
             self.cache._gap = self.rng.randbytes(4).hex()
 
+    def _replace_master(self, fault: str) -> None:
+        self.run.events.append((self.now(), fault))
+        self.run.counts[f"new masters of the cache, {fault}"] += 1
+        if fault == "promotion":
+            self.cache.promote_replica()
+        else:
+            self.cache.start_from(self._snapshot.take_snapshot(), is_complete=False)
+
     async def _lose_machine(self, fault: str, duration_s: float) -> None:
         """Lose the queue's leader or a worker, mostly together with the cache. The worker's machine may stay away."""
         assert self.broker is not None
@@ -355,7 +376,9 @@ class SimulatedCluster:
                 break
             await asyncio.sleep(0.001)  # virtual time; a worker that holds nothing is a harmless loss
 
-        if self.rng.random() < 0.8:
+        if replacements := [fault for fault in ("promotion", "old snapshot") if fault in self.run.faults]:
+            self._replace_master(self.rng.choice(replacements))
+        elif self.rng.random() < 0.8:
             await self._damage_cache("cache loss")
 
         if fault == "no leader":
@@ -382,13 +405,20 @@ class SimulatedCluster:
 
     def set_rates(self) -> None:
         faults = self.run.faults
+        if "old snapshot" in faults:
+            self._snapshot = self.cache.take_snapshot()
+            asyncio.get_running_loop().call_later(
+                self.rng.uniform(0, 0.2), lambda: setattr(self, "_snapshot", self.cache.take_snapshot())
+            )
         self.network.rates = {fault: self.rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in faults}
 
     def plan_faults(self, busy_s: float) -> Iterator[tuple[str, Coroutine[Any, Any, None]]]:
         for fault in self.run.faults:
             count = self.rng.randint(1, 20 if fault == "eviction" else 2)
             if fault not in (*_MAX_RATES, "skew", "full cache"):
-                yield from ((fault, self.inject(fault, self.rng.uniform(0, busy_s))) for _ in range(count))
+                # Further writes would hide a write that is lost with a machine, so let that mostly happen late.
+                first_s = busy_s * self.rng.choice((0, 0.9, 0.9)) if fault == "lost worker" else 0
+                yield from ((fault, self.inject(fault, self.rng.uniform(first_s, busy_s))) for _ in range(count))
 
     async def end_faults(self) -> None:
         """Return when all writes are stored."""
@@ -433,13 +463,21 @@ class FailoverCluster(SimulatedCluster):
             if fault == "former primary":
                 await self._start_former_primary()
 
+    def _replace_master(self, fault: str) -> None:
+        # A process on the former timeline would go on using slots that this leaves alone.
+        if self._cache_server.newest == self._servers.primary.identity:
+            super()._replace_master(fault)
+
     async def _fail_over(self) -> None:
         self.run.events.append((self.now(), "the primary dies"))
         self._servers.kill()
         await asyncio.sleep(self.rng.uniform(0, self.rng.choice((0.01, 0.3, 1.5))))
         self._servers.promote()
         primary = self._servers.primary
+        previous_cache = self.cache
         self.store, self.cache = primary.store, self._cache_server.slots[primary.identity]
+        if isinstance(self.cache, ReplicatedCache):
+            self.cache.start_from(previous_cache, is_complete=True)
         self.run.events.append((self.now(), "promotion", primary.identity))
         self.run.counts["failovers"] += 1
 
@@ -503,10 +541,10 @@ class _Clients:
             await asyncio.sleep(self.rng.uniform(0.0001, 0.05))
             await workload.step()
 
-    async def poll(self, deadline_at: float) -> None:
+    async def poll(self, deadline_at: float, mode: ReadMode = "cached") -> None:
         while self.now() < deadline_at:
             await asyncio.sleep(self.rng.uniform(0.1, 0.4))
-            await self.read(self.cluster.keys, "cached")
+            await self.read(self.cluster.keys, mode)
 
     async def _node(self) -> _Process:
         while not (nodes := self.cluster.running("node")):
@@ -730,12 +768,15 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
     deadline_at, has_faults = cluster.now() + busy_s, run.has_faults
     activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
     activities.append(clients.poll(deadline_at + _QUIET_S * has_faults))
+    if cluster.broker and "no-cache" in run.operations:  # for as long as a lost worker can hold a write
+        activities.append(clients.poll(deadline_at + 2 * _QUIET_S, "no-cache"))
     workload = WORKLOADS[run.workload](clients.transactions, run.workload) if run.workload else None
     if workload:
         busy_s += 1.5 * LOCK_TTL_S * (run.workload == "locks")
         activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
     for fault, injected in cluster.plan_faults(busy_s):
-        activities.append(clients.work_after(injected) if fault in _FAILOVERS + _BROKER_FAULTS else injected)
+        may_outlast_clients = fault in _FAILOVERS + _BROKER_FAULTS + _REPLICA_FAULTS
+        activities.append(clients.work_after(injected) if may_outlast_clients else injected)
     await asyncio.gather(*activities)
 
     await cluster.end_faults()
@@ -810,6 +851,8 @@ def simulate(
         run.faults = [*run.faults, _FAILOVERS[seed % 5]]
     if not faults and run.has_faults and seed % 7 < 3:
         run.faults = [*run.faults, *rng.sample(_BROKER_FAULTS, rng.randint(1, 2))]
+    if not faults and run.has_faults and seed % 11 < 4:
+        run.faults = [*run.faults, *rng.sample(_REPLICA_FAULTS, rng.randint(1, 3))]
     return run_scenario(rng, run, cluster_for(run), _check_histories)
 
 

@@ -19,10 +19,12 @@ from kvcore.node.cache.leases import Leases
 from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation, pending
 from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.inheritance import InheritedPins
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_queue_rabbitmq.counts import QueueCounter
-from kvcore_queue_rabbitmq.silence import SilentConsumers
+from kvcore_queue_rabbitmq.silence import SilentWorkers
 from tests.consistency.simulation.failover import CacheServer
+from tests.consistency.simulation.replicas import ReplicatedCache
 from tests.consistency.simulation.simulation import simulate
 
 
@@ -167,8 +169,48 @@ def test_with_zeros_as_an_answer(monkeypatch: pytest.MonkeyPatch, operation: str
 @pytest.mark.parametrize(("is_lost", "message"), [(True, "no order"), (False, "did not recover")])
 def test_without_a_timeout_for_silent_workers(monkeypatch: pytest.MonkeyPatch, is_lost: bool, message: str) -> None:
     """The run fails if the RabbitMQ plugin gives up a silent worker at once, or never."""
-    monkeypatch.setattr(SilentConsumers, "are_lost", lambda self, silent, *arguments: is_lost or not silent)
+    monkeypatch.setattr(SilentWorkers, "are_lost", lambda self, silent, *arguments: is_lost or not silent)
     assert_checker_fails(monkeypatch, ["lost worker"], ["accepted", *["no-cache"] * 4], (message,))
+
+
+@pytest.mark.slow
+def test_without_the_wait_for_a_replica(monkeypatch):
+    """The checker fails if a write is acknowledged before the replica has its pin."""
+    monkeypatch.setattr(ReplicatedCache, "wait_for_replica", lambda self: True)
+    assert_checker_fails(monkeypatch, ["lost worker", "promotion"], ["accepted", *["no-cache"] * 4])
+
+
+@pytest.mark.slow
+def test_with_a_node_that_relies_on_an_unreplicated_pin(monkeypatch):
+    """The checker fails if a node does not store a write for which the wait has failed."""
+    install = ReplicatedCache.install
+
+    async def ignore_the_wait(self, installs):
+        return [is_visible is not False for is_visible in await install(self, installs)]
+
+    monkeypatch.setattr(ReplicatedCache, "install", ignore_the_wait)
+    assert_checker_fails(monkeypatch, ["lost worker", "promotion", "cut replica"], ["accepted", *["no-cache"] * 4])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("faults", [["old snapshot"], ["promotion", "eviction"]])
+def test_with_an_incomplete_inheritance_taken_for_complete(monkeypatch, faults):
+    """The checker fails if a node ignores a silent worker although the cache has lost pins."""
+    store_all = InheritedPins._store_all
+
+    async def always_complete(self):
+        await store_all(self)
+        return True
+
+    monkeypatch.setattr(InheritedPins, "_store_all", always_complete)
+    assert_checker_fails(monkeypatch, ["lost worker", *faults], ["accepted", *["no-cache"] * 4])
+
+
+@pytest.mark.slow
+def test_without_storing_the_inherited_pins(monkeypatch):
+    """The checker fails if a node only asks whether the inheritance is complete."""
+    monkeypatch.setattr("kvcore.node.writes.inheritance._to_writes", lambda page: [])
+    assert_checker_fails(monkeypatch, ["lost worker", "promotion"], ["accepted", *["no-cache"] * 4])
 
 
 @pytest.mark.slow

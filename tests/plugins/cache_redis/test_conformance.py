@@ -9,12 +9,15 @@ import msgspec
 import pytest
 
 from deploy.servers import ServerProcess
+from deploy.servers.redis import redis_command
 from kvcore.backends.cache import Cache
 from kvcore.backends.factory import BackendFactory
 from kvcore.system.secret import Secret
 from kvcore.testing import CacheConformance
 from kvcore.testing.backend import RelayTarget
+from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import RedisSettings, kvcore_caches
+from tests.plugins.cache_redis.test_failover import uses_server
 
 
 @pytest.mark.sampled
@@ -36,9 +39,30 @@ class TestOneServer(CacheConformance):
     factory: ClassVar[BackendFactory[Cache]] = next(iter(kvcore_caches()))
 
     @pytest.fixture
+    def server(self, server, request):
+        """Return the shared server, unless the test changes it."""
+        return request.getfixturevalue("private_server") if "fail_over" in request.fixturenames else server
+
+    @pytest.fixture
     def settings(self, server: ServerProcess, make_settings: Callable[..., RedisSettings]) -> msgspec.Struct:
         """Return the settings for the suite."""
         return make_settings(server, namespace="conformance", database=1)
+
+    @pytest.fixture
+    def fail_over(self, server):
+        """Make the server a replica, and promote it again."""
+
+        async def fail_over(cache):
+            previous = cache._monitor._master
+
+            async def has_new_master():
+                return cache._monitor._master not in (None, previous) and await uses_server(cache, server)
+
+            redis_command(server.port, "REPLICAOF", "127.0.0.1", "1")
+            redis_command(server.port, "REPLICAOF", "NO", "ONE")
+            await eventually(has_new_master, what="the new generation")
+
+        return fail_over
 
     @pytest.fixture
     def unreachable_settings(self) -> msgspec.Struct:

@@ -104,3 +104,41 @@ class TestLocalFloor(ours.TestOneServer):
     """Other nodes do not learn of the cache floor."""
 
     factory = plant(_KeepsTheFloorInTheProcess, FACTORY)
+
+
+class _ServesInheritedPins(RedisCache):
+    async def pinned(self, ranges):
+        pairs = zip(await super().pinned(ranges), await self.inherited(ranges), strict=False)
+        return [replace(page, entries=inherited.entries | page.entries) for page, inherited in pairs]
+
+
+@must_fail("test_only_inherited_returns_the_pins_from_before_failovers", "== {}")
+class TestMixedPins(ours.TestOneServer):
+    """The inherited pins count as pins of the present generation."""
+
+    factory = plant(_ServesInheritedPins, FACTORY)
+
+
+class _EndsInheritedPinsEarly(RedisCache):
+    async def refresh(self, refreshes):
+        return await super().refresh([replace(request, version=Version("f" * 24)) for request in refreshes])
+
+
+@must_fail("test_an_inherited_pin_ends_when_the_store_has_its_version", "has ended the wrong pins")
+class TestEarlyEnd(ours.TestOneServer):
+    """Any refresh ends an inherited pin."""
+
+    factory = plant(_EndsInheritedPinsEarly, FACTORY)
+
+
+class _VouchesAfterEachFailover(RedisCache):
+    async def inherited(self, ranges):
+        has_failed_over = await (await self._monitor.master()).list_ancestors()
+        return [replace(page, gap="") if has_failed_over else page for page in await super().inherited(ranges)]
+
+
+@must_fail("test_a_failover_does_not_make_up_for_an_open_gap", "taken for complete")
+class TestAlwaysComplete(ours.TestOneServer):
+    """A failover forgets the gap."""
+
+    factory = plant(_VouchesAfterEachFailover, FACTORY)

@@ -87,11 +87,12 @@ async def test_a_loss_opens_a_new_gap(private_server, make_settings, loss):
         await close_gap(cache)
 
 
-async def test_clear_removes_the_pins_of_earlier_generations(private_server, make_settings):
+async def test_clear_removes_the_pins_that_no_generation_has_inherited(private_server, make_settings):
     """They have no TTL, and nobody else would remove them. The first node of a new generation clears the cache."""
     async with open_redis(make_settings(private_server)) as cache:
         await close_gap(cache)
         await pin(cache, {"key": VALUE})
+    redis_command(private_server.port, "DEL", "kvcore.era")
     redis_command(private_server.port, "SAVE")
     private_server.restart()
 
@@ -107,7 +108,7 @@ async def test_the_ping_names_a_forbidden_command(private_server, make_settings,
     """`kvctl doctor` runs the same check."""
     async with open_redis(make_settings(private_server)) as cache:
         redis_command(private_server.port, "ACL", "SETUSER", "default", f"-{command}")
-        with pytest.raises(UnavailableError, match=command):
+        with pytest.raises(UnavailableError, match=f"(?i){command}"):
             await cache.ping()
 
 

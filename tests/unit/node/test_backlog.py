@@ -259,18 +259,6 @@ async def test_closes_a_gap_only_when_the_workers_have_caught_up():
     assert await increment(cluster.service) == b"111"
 
 
-async def test_asks_the_queue_as_soon_as_the_cache_is_unreachable():
-    """Without that, an idle node would begin to time a lost worker only after the cache's failover."""
-    cluster = FakeCluster()
-    cluster.queue.stats = stats = AsyncMock(wraps=cluster.queue.stats)
-    async with running_backlog(cluster.node()):
-        await asyncio.sleep(1)
-        stats.assert_not_called()
-        cluster.fail(cache="before")
-        await asyncio.sleep(1)
-    stats.assert_called()
-
-
 async def test_a_write_that_the_cache_loses_after_it_was_found_is_not_missed():
     """The node gets the entry together with its key, so it does not ask the cache twice."""
     cluster = FakeCluster()

@@ -1,6 +1,6 @@
 -- Tries every command that the cache needs, and leaves nothing behind. Returns the server's version, or "" if unknown.
 --
--- KEYS: as for generation.lua, then an unused key that is named like a slot. Redis Cluster refuses a script whose keys
+-- KEYS: the first two of generation.lua, then an unused key that is named like a slot. Redis Cluster refuses a script whose keys
 -- belong to different shards, so these keys also reveal cluster mode.
 
 local key = KEYS[2]

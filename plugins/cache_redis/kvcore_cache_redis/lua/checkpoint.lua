@@ -1,6 +1,6 @@
 -- Replaces the checkpoint if it is still the previous one. Returns 1 if it was, else 0.
 --
--- KEYS: as for generation.lua. ARGV: the field of the checkpoint, the previous checkpoint, and the new one.
+-- KEYS: the first two of generation.lua. ARGV: the field of the checkpoint, the previous checkpoint, and the new one.
 
 if (redis.call('HGET', KEYS[1], ARGV[1]) or '') ~= ARGV[2] then
   return 0

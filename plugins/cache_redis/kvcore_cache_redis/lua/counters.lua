@@ -1,6 +1,6 @@
 -- Adds to the counters in the record of the generation, and returns them.
 --
--- KEYS: as for generation.lua. ARGV: the numbers of new hits, misses and evictions.
+-- KEYS: the first two of generation.lua. ARGV: the numbers of new hits, misses and evictions.
 
 redis.call('DEL', KEYS[2]) -- deletes nothing, but lets the next writes work on a full server: see put.lua
 local totals = {}

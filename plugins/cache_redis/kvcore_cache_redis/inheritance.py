@@ -1,0 +1,80 @@
+"""How a new generation inherits the pins of earlier ones, and when it can vouch that it has all of them.
+
+**Ancestors.** The slots of a generation have its name, so a new generation leaves the old pins where they are, and
+lists the indexes of its *ancestors* in its own index. An ancestor's pin may be outdated, because the refresh that ended
+it was not replicated. So no read sees it. A refresh ends it like any other pin, and the checks delete what is left once
+the gap is closed. If a failover comes before that, the next generation inherits these ancestors too.
+
+**A complete inheritance** has every acknowledged write that the store lacks. The id of the generation's first gap says
+so: it begins with `inherited all`. If this generation or an ancestor loses a pin later, it gets a gap with a random id.
+After a failover of the database alone, Redis is the same server, and has lost nothing. After a promotion, all this must
+hold (`lua/replicas.lua`):
+
+1. *The server was a running replica of the previous master.* A restarted server has only its snapshot.
+2. *Every process has waited for a replica* (`replicas`). A process that does not wait deletes the *canary* at each
+   check, as those of release 0.7 happen to do too. So the canary must have lived for some seconds.
+3. *No other replica was ahead.* Sentinel chooses the replica with the highest offset, but only among those that it
+   reaches, and after their `replica-priority`. A replica that was ahead needs a full sync to attach to the new master.
+   So the other replicas must become its *followers*, which have attached without one. Until then, the gap's id begins
+   with `inherited if`. A replica needs no followers if the previous master has noted that it alone was in sync.
+
+Limitation: that note can be outdated. It takes three faults to lose an update by that: two replicas lag in turn, the
+master dies, and a lost worker holds a write that only the other replica has.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from redis.asyncio import Redis
+
+from kvcore.plugin import CachePage, Entry
+from kvcore_cache_redis.connection import Connector, close
+from kvcore_cache_redis.errors import DRIVER_ERRORS
+from kvcore_cache_redis.settings import Address
+
+_COMPLETE: Final = "inherited all"
+_WHOLE: Final = "inherited"
+
+
+def merge_pages(gap: str, pages: Sequence[CachePage]) -> CachePage:
+    """Return one page of `Inheritance.inherited`, given the generation's gap, and the page of each ancestor."""
+    # Beyond the end of an incomplete page, the merged page would lack keys.
+    last_key = min((max(page.entries) for page in pages if page.more), default=None)
+
+    entries: dict[str, Entry] = {}
+    for page in pages:
+        for key, entry in page.entries.items():
+            is_newest = key not in entries or entries[key].version < entry.version
+            if is_newest and (last_key is None or key <= last_key):
+                entries[key] = entry
+
+    is_complete = gap.startswith(_COMPLETE) and all(not page.gap or page.gap.startswith(_WHOLE) for page in pages)
+    return CachePage(dict(sorted(entries.items())), more=last_key is not None, gap="" if is_complete else gap)
+
+
+async def count_followers(master: Redis, connector: Connector) -> int:
+    """Ask the replicas of a promoted master, and return how many have attached to it without a full sync.
+
+    Like the master, such a replica keeps the previous replication id as `master_replid2`. A full sync clears that id.
+    """
+
+    async def is_follower(address: Address) -> bool:
+        client = connector.client(address)
+        try:
+            info = await client.info("replication")
+        except DRIVER_ERRORS:
+            return False
+        finally:
+            await close(client)
+        return all(info[name] == master_info[name] for name in ("master_replid", "master_replid2"))
+
+    count = 0
+    with suppress(*DRIVER_ERRORS):
+        async with asyncio.timeout(2 * connector.timeout_s):
+            master_info = await master.info("replication")
+            for number in range(master_info["connected_slaves"]):
+                replica = master_info[f"slave{number}"]
+                count += await is_follower(Address(replica["ip"], replica["port"]))
+    return count
