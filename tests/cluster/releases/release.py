@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.6.0"
-PREVIOUS_COMMIT: Final = "33794304973fcd8dc8c7237771788ac47a149a5b"
+PREVIOUS_VERSION: Final = "0.7.0"
+PREVIOUS_COMMIT: Final = "4662226c5aabe41c2ff7ee0e4e474425d9b36124"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))

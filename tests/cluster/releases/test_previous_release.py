@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +28,7 @@ from tests.cluster.releases.release import (
     install_previous,
     running_application,
 )
+from tests.consistency.machines.sales import Sales
 from tests.support.installation import run
 from tests.support.tokens import bearer, write_token_file
 from tests.support.topology import Topology
@@ -59,7 +61,8 @@ def topology(
     token_file = write_token_file(tmp_path, operator=FILE_TOKEN)
     flags = {f"node-{number}": [f"--set=plugins.resp.port={port}"] for number, port in enumerate(resp_ports, 1)}
     servers = (redis_servers, rabbitmq_cluster, database)
-    topology = Topology(*servers, name="releases", flags=lambda name: flags.get(name, ()), token_file=token_file)
+    name = f"releases{secrets.token_hex(4)}"
+    topology = Topology(*servers, name=name, flags=lambda name: flags.get(name, ()), token_file=token_file)
     service = topology.service
 
     previous.kvctl("store", "migrate", f"--config={service.config}")
@@ -166,6 +169,38 @@ def test_a_cluster_is_upgraded_under_load_and_goes_back(
     assert get(first, "/whoami", token).status_code == 200
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("writer", ["previous", "current"])
+def test_a_failover_in_the_middle_of_an_upgrade_loses_no_update(topology, writer):
+    """The old node dies with the master, and a worker hangs. Only this release notices that the replicas lag."""
+    service, redis_servers = topology.service, topology.redis
+    old, new = service.nodes
+    replace([*service.workers, new], CURRENT)
+    sales = Sales((old if writer == "previous" else new).url, new.url, token=FILE_TOKEN)
+    master = redis_servers.current_master()
+    replicas = [server for server in (redis_servers.master, *redis_servers.replicas) if server is not master]
+
+    try:
+        with sales.running():
+            sales.wait_for_puts(1000)  # without the old node, the cache would be ready for a failover by then
+            for replica in replicas:
+                redis_servers._command(replica.port, "CONFIG", "SET", "masterauth", "wrong")
+                redis_servers._command(replica.port, "CLIENT", "KILL", "TYPE", "master")
+            service.workers[0].pause()
+            sales.wait_for_puts(10)
+
+            master.kill()
+            old.kill()
+            for replica in replicas:
+                redis_servers._command(replica.port, "CONFIG", "SET", "masterauth", redis_servers.password)
+
+        sales.sell_rest()
+        service.workers[0].resume()
+        sales.assert_nothing_is_lost()
+    finally:
+        redis_servers.restore()
+
+
 def test_each_release_opens_the_sqlite_database_of_the_other(previous: Release, tmp_path: Path) -> None:
     """Each node serves the other release's client. Tokens, the keys of Redis clients and scripts survive both ways."""
     port = free_port()
@@ -208,8 +243,7 @@ def test_the_plugins_of_the_previous_release_work(previous: Release, tmp_path: P
     packages = tmp_path / "packages"
     options = ("--no-deps", f"--python={sys.executable}", f"--target={packages}")  # ignores the plugin's pin of kvcore
     run("uv", "pip", "install", *options, str(previous.sources / "examples/audit"), cwd=tmp_path)
-    # The caches name the capability ACCEPTED_WRITES, whose removal is an upgrade step.
-    bundled = [folder for folder in previous.sources.glob("plugins/*/") if not folder.name.startswith("cache_")]
+    bundled = list(previous.sources.glob("plugins/*/"))
     path = os.pathsep.join(map(str, [packages, *bundled]))
 
     with sqlite_node(CURRENT, tmp_path, PYTHONPATH=path, KVCORE_PLUGINS__AUDIT__PREFIX="shop/sold") as node:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
 import signal
 import sys
 import time
@@ -19,13 +20,14 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, get_args
 
-from deploy.servers import RabbitCluster, RedisServers, database_class
+from deploy.servers import RabbitCluster, RedisServers, ReplicatedPostgres, database_class
 from tests.consistency.machines.cluster import Fault, Machines, Role
 from tests.consistency.machines.load import KINDS, Load
 from tests.consistency.machines.network import become_hub
 
 _MIN_ABSENCE_S: Final = 15.0
 """Longer than the other brokers take to give up a silent one, which can interrupt the service again."""
+_PROMOTION_DELAY_S: Final = 3.0
 _STEADY_S: Final = 2.0
 _LABEL_WIDTH: Final = 40
 
@@ -51,6 +53,12 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--return-after", type=float, metavar="SECONDS", help="do not wait until all requests work")
     parser.add_argument("--default-timeouts", action="store_true", help="do not lower RabbitMQ's timeouts")
+    parser.add_argument(
+        "--database",
+        action="store_true",
+        help="lose the primary of PostgreSQL too, and count the outages from the promotion of its standby",
+    )
+    parser.add_argument("--max-outage", type=float, default=math.inf, metavar="SECONDS", help="while a machine is away")
     parser.add_argument("--patience", type=float, default=180, metavar="SECONDS", help="for a recovery (default: 180)")
     parser.add_argument("--seed", type=int, default=Random().randrange(1_000_000), help="decides the requests")
     return parser.parse_args()
@@ -65,7 +73,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     with ExitStack() as stack:
-        database = stack.enter_context(database_class()())
+        database = stack.enter_context(ReplicatedPostgres() if arguments.database else database_class()())
         stack.callback((redis := RedisServers(protect_sentinels=True)).stop)
         stack.callback((rabbit := RabbitCluster(default_timeouts=arguments.default_timeouts)).stop)
         machines = Machines(redis, rabbit, database, name="machines")
@@ -95,6 +103,7 @@ def _run_rounds(machines: Machines, arguments: argparse.Namespace) -> bool:
 async def _run_round(
     machines: Machines, fault: Fault, role: Role, arguments: argparse.Namespace, random: Random
 ) -> _Result:
+    await asyncio.to_thread(machines.wait_until_ready_for_failover)
     lost = await asyncio.to_thread(machines.choose, role)
     urls = machines.service.urls
     other_urls = [url for url in urls if url != lost.node.url]
@@ -111,6 +120,13 @@ async def _run_round(
         async with load.witnesses(other_urls[0]):
             lost_at = time.monotonic()
             await asyncio.to_thread(lost.fail, fault)
+            if arguments.database:
+                getattr(machines.database.primary, "kill" if fault == "kill" else "pause")()
+
+        if arguments.database:
+            await asyncio.sleep(_PROMOTION_DELAY_S)  # a failover tool needs time to notice
+            await asyncio.to_thread(machines.database.promote)
+            lost_at = time.monotonic()
 
         if arguments.return_after is None:
             await recover(other_urls, "without the machine, requests have failed", not_before=lost_at + _MIN_ABSENCE_S)
@@ -118,9 +134,14 @@ async def _run_round(
             await asyncio.sleep(arguments.return_after)  # the duration of the fault
         returned_at = time.monotonic()
         if arguments.return_after is None:
-            _print_row(f"{fault} {lost.name} ({role})", load.longest_outages_s(other_urls, lost_at, returned_at))
+            outages_s = load.longest_outages_s(other_urls, lost_at, returned_at)
+            _print_row(f"{fault} {lost.name} ({role})", outages_s)
+            if max(outages_s.values()) > arguments.max_outage:
+                violations.append(f"requests have failed for more than {arguments.max_outage:g} s")
 
         await asyncio.to_thread(lost.bring_back, fault)
+        if arguments.database:
+            await asyncio.to_thread(machines.database.rejoin)
         await asyncio.to_thread(machines.restore)
         await recover(urls, "after the machine's return, requests have failed")
         ended_at = time.monotonic()

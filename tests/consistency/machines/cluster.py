@@ -81,8 +81,8 @@ class Machines:
     """
 
     def __init__(self, redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str) -> None:
-        self.redis, self.rabbit = redis, rabbit
-        self._queue = f"{name}.writes"
+        self.redis, self.rabbit, self.database = redis, rabbit, database
+        self._name, self._queue = name, f"{name}.writes"
         settings = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
         self.service = Service(settings, nodes=3, workers=3, flags=self._choose_broker)
 
@@ -120,6 +120,35 @@ class Machines:
         """Resume or start all processes, and wait until every node is healthy."""
         for group in (self.redis, self.rabbit, self.service):
             group.restore()
+
+    def wait_until_ready_for_failover(self) -> None:
+        """Wait until Redis can fail over at once, and hand its pins over.
+
+        A Sentinel that was paused does nothing for 30 s, which it calls TILT. And new nodes need a few seconds.
+        """
+
+        def is_ready() -> bool:
+            reports = (self.redis.ask_sentinel(sentinel.port, "INFO", "sentinel") for sentinel in self.redis.sentinels)
+            has_canary = self._ask_master("GET", self._find_key("*.check")) == "all wait"
+            has_gap = self._ask_master("ZRANGE", self.find_index(), "0", "0") != ["\0"]
+            return has_canary and not has_gap and all("sentinel_tilt:0" in report for report in reports)
+
+        wait_until(is_ready, timeout_s=90, what="Redis is ready for a failover")
+
+    def find_index(self) -> str:
+        """Return the key of the index of pins, or "" unless there is exactly one."""
+        return self._find_key("*!pinned")
+
+    def read_record(self, field: str) -> str | None:
+        """Return a field of the record of the cache's generation."""
+        return self._ask_master("HGET", self._find_key("*.era"), field)
+
+    def _find_key(self, pattern: str) -> str:
+        keys = self._ask_master("KEYS", f"{self._name}:{pattern}")
+        return keys[0] if len(keys) == 1 else ""
+
+    def _ask_master(self, *command: str):
+        return self.redis._command(self.redis.current_master().port, *command)
 
     def choose(self, role: Role) -> Machine:
         """Return a machine with this role, and move the queue's leader as necessary. The machines take turns."""

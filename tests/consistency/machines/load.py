@@ -170,7 +170,9 @@ class Load:
         with suppress(NoResponseError):
             query = f"prefix={self._prefix}load/&values=true&wait=0&after={cursor}"
             response = await client.request("GET", f"/changes?{query}")
-            assert response.status in (200, 503), response
+            assert response.status in (200, 410, 503), response
+            if response.status == 410:  # the database has failed over
+                self._cursors[url], self._copies[url] = "beginning", {}
             if response.status == 200:
                 page = response.document
                 self._copies[url] |= {change["key"]: change.get("value") for change in page["data"]}

@@ -1,6 +1,5 @@
 """The service survives the loss of any of three machines."""
 
-import secrets
 import subprocess
 import sys
 from pathlib import Path
@@ -8,27 +7,15 @@ from typing import get_args
 
 import pytest
 
-from deploy.servers import RabbitCluster, RedisServers, database_class
-from kvcore.client import Client, Retries
+from deploy.servers import RabbitCluster, RedisServers, ReplicatedPostgres, database_class
+from kvcore.client import Client
 from kvcore.errors import UnavailableError
-from tests.consistency.machines.cluster import Fault, Machines
+from tests.consistency.machines.cluster import Fault
 from tests.consistency.machines.network import can_create_namespaces
+from tests.consistency.machines.sales import IMPATIENT, PATIENT
 from tests.support.fixtures import required
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
-
-PATIENT = Retries(tries=1000, deadline_s=90, max_delay_s=0.5)
-
-
-@pytest.fixture
-def machines(redis_servers, rabbitmq_cluster, database):
-    machines = Machines(redis_servers, rabbitmq_cluster, database, name=f"machines{secrets.token_hex(4)}")
-    try:
-        with machines.running():
-            yield machines
-    finally:
-        redis_servers.restore()
-        rabbitmq_cluster.restore()
 
 
 def test_transactions_and_listings_work_while_a_dead_machine_stays_away(machines):
@@ -48,7 +35,7 @@ def test_a_decrement_sees_a_queued_put_while_the_queue_has_no_leader(machines):
     """The machine with the Redis master and the queue's leader hangs, so RabbitMQ reports an empty queue."""
     lost = machines.choose("both")
     node = next(machine.node for machine in machines.all if machine is not lost)
-    with Client(node.url, retries=PATIENT) as client, Client(node.url, retries=Retries(tries=1)) as impatient:
+    with Client(node.url, retries=PATIENT) as client, Client(node.url, retries=IMPATIENT) as impatient:
         client.put("stock", 10, ack="stored")
         assert client.increment("stock", 0).json() == 10
         for worker in machines.service.workers:
@@ -75,7 +62,7 @@ def check_losses(fault, *arguments):
     assert subprocess.run(command, cwd=Path(__file__).parents[3], check=False).returncode == 0
 
 
-@pytest.mark.timeout(900)  # each of four rounds waits for the timeouts of RabbitMQ
+@pytest.mark.timeout(900)  # four rounds
 @pytest.mark.parametrize("fault", get_args(Fault))
 def test_a_machine_stays_away(fault):
     """All requests work again without the machine, whichever roles it had, and no guarantee is broken."""
@@ -89,6 +76,9 @@ def test_a_machine_returns_soon(fault):
 
 
 @pytest.mark.timeout(900)  # the defaults of RabbitMQ are a minute each
-def test_with_default_timeouts():
-    """By default, kvcore waits for longer than RabbitMQ holds the writes of a lost worker."""
-    check_losses("pause", "--roles", "both", "--default-timeouts")
+@pytest.mark.parametrize("arguments", [["kill", "--roles", "master"], ["pause", "--roles", "both", "--database"]])
+def test_with_default_timeouts(arguments):
+    """The service is back before RabbitMQ returns the writes of the lost worker, even on a busy machine."""
+    if "--database" in arguments:
+        required(ReplicatedPostgres.check_installed)
+    check_losses(*arguments, "--default-timeouts", "--max-outage", "45")
