@@ -184,7 +184,9 @@ class Backlog:
         except TimeoutError:
             message = f"{reason}: the workers have not stored them within {self._wait_s:g} s"
             if self._drain.has_silent_worker:
-                message += " (a worker does not reply; if it is lost, this ends when the queue gives it up)"
+                message += (
+                    " (a worker does not reply; if it is lost, this ends once the cache has failed over, or in minutes)"
+                )
             raise UnavailableError(f"{message}, see `kvctl status`", outcome="not-applied") from None
         except UnavailableError as error:
             message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"

@@ -109,7 +109,7 @@ class InheritedPins:
             rest = rest.after(writes[-1].key)
 
         if count:
-            logger.info("stored %d accepted writes that the cache has kept from before its failover", count)
+            logger.info("stored the accepted writes that the cache has kept through a failover: %d", count)
         return is_complete
 
     async def _close_gap(self, gap: str) -> None:

@@ -163,7 +163,7 @@ async def _check_sentinel(examination: _Examination, client: Redis, info: _Info,
 
     if state["is_sdown"] or state["is_odown"]:
         remedy = "start the master, or find out why no replica replaces it"
-        examination.add("error", "it considers the master down", f"flags {', '.join(sorted(state['flags']))}", remedy)
+        examination.add("error", "it considers the master down", f"flags {state['flags']}", remedy)
 
     others = state["num-other-sentinels"]
     if others + 1 != len(settings.sentinels):

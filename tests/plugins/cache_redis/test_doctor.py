@@ -176,6 +176,7 @@ async def test_finds_dead_servers_and_a_missing_majority(
         return {process.address for process in dead} <= addresses and errors.count(survivor) == 2
 
     await eventually(reports_all_errors, timeout_s=60, what="all errors")
+    assert any(re.match(r"flags .*s_down", finding.evidence) for finding in await problems(sentinel_settings()))
 
 
 @pytest.mark.slow
