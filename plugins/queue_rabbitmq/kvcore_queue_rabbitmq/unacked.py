@@ -106,7 +106,11 @@ class UnackedCounter:
         RabbitMQ can delete an exclusive queue without telling its consumer. Version 4.2.5 does so while a whole cluster
         restarts; see also https://github.com/rabbitmq/rabbitmq-server/issues/12949. This process would then never reply
         again, and count as lost while it holds writes. Nodes send requests regularly, so only a silence needs a check.
+
+        If the exchange is deleted while a process binds its queue, as after the loss of a majority, 4.2.5 can also list
+        that binding without routing by it. Repeating the binding would change nothing, so the check replaces it.
         """
+        routing_key = self._requests_name  # the default of aio-pika; a fanout exchange ignores it
         self._bound_at = time.monotonic()
         while True:
             done, _ = await asyncio.wait({closed}, timeout=self._bound_at + _SILENCE_S - time.monotonic())
@@ -114,8 +118,10 @@ class UnackedCounter:
                 return
 
             if time.monotonic() - self._bound_at >= _SILENCE_S:
+                previous_key, routing_key = routing_key, secrets.token_hex(8)
                 with translate_errors("not-applied"):
-                    await requests.bind(self._exchange_name)
+                    await requests.bind(self._exchange_name, routing_key)
+                    await requests.unbind(self._exchange_name, previous_key)
                 self._bound_at = time.monotonic()
 
     async def _subscribe(self) -> AbstractQueue:

@@ -186,6 +186,24 @@ async def test_held_writes_are_counted_again_after_a_silent_loss(
         await eventually(is_counted, what="the count after the loss")
 
 
+async def test_a_binding_that_routes_nothing_is_replaced(settings, monkeypatch):
+    """After the loss of a majority, RabbitMQ can keep such a binding, and so ignore each repetition of it."""
+    monkeypatch.setattr("kvcore_queue_rabbitmq.unacked._SILENCE_S", 0.2)
+    bind = aio_pika.Queue.bind
+
+    async def ignore_the_first_binding(requests, exchange, routing_key=None):
+        if routing_key not in (None, requests.name):
+            await bind(requests, exchange, routing_key)
+
+    monkeypatch.setattr(aio_pika.Queue, "bind", ignore_the_first_binding)
+    async with connected_queue(settings) as worker, worker.consume("writes", 1):
+
+        async def is_counted():
+            return (await worker.write_stats()).unacked is not None
+
+        await eventually(is_counted, timeout_s=20, what="the count")
+
+
 async def test_knows_the_oldest_unacked_write(settings: RabbitSettings) -> None:
     """The conformance suite allows `oldest_unacked_ms` to be None, but this queue must report the time."""
     async with connected_queue(settings) as queue, queue.consume("writes", 1) as deliveries:
