@@ -92,9 +92,10 @@ def watch(
                 position.save(page.cursor)
         except BrokenPipeError:
             _exit()
-        except CursorExpiredError:
+        except CursorExpiredError as error:
+            cause = str(error).partition(": start again")[0]
             hint = f"Delete {cursor_file} and start" if cursor_file else "Start"
-            raise CursorExpiredError(f"the cursor has expired. {hint} again with --after beginning") from None
+            raise CursorExpiredError(f"the cursor has expired: {cause}. {hint} again with --after beginning") from None
 
 
 class _SavedCursor:

@@ -14,7 +14,17 @@ NOW: Final = "now"
 """In place of a cursor: start with the next change."""
 BEGINNING: Final = "beginning"
 """In place of a cursor: start with all existing keys, then follow their changes."""
-MAX_CHANGES: Final = 1000
+MAX_CHANGES: Final = 10_000
+LISTING_SEPARATOR: Final = "_"
+"""In a cursor, this separates the position in the log from the cursor of a listing that is not finished."""
+
+PageTime = Annotated[
+    Timestamp | None,
+    Meta(
+        description="If `more` is false, the node's time of the moment that your copy shows. The keys in your copy whose"
+        " `expires_at` is not later have expired."
+    ),
+]
 
 
 class ChangesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -71,6 +81,7 @@ class ChangePage(msgspec.Struct, frozen=True):
     changes: Sequence[Change] = field(name="data")
     cursor: str
     more: bool
+    time: PageTime = None
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -78,3 +89,4 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
     cursor: str
     more: bool
+    time: PageTime = None

@@ -191,8 +191,8 @@ _TYPES: Final = (
         410,
         "Cursor expired",
         "The change log does not continue from this cursor. Usual causes are the cursor's age (`store.retention_s`,"
-        " `store.retention_changes`), and a failover, restore, move or `VACUUM FULL` of the database. Start again with"
-        " `after=beginning`.",
+        " `store.retention_changes`), and a failover, restore, move or `VACUUM FULL` of the database. A watcher also gets"
+        " this if it keeps missing the same keys for a minute. Start again with `after=beginning`.",
         CursorExpiredError,
     ),
     ProblemType(

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import httpx
 import psutil
@@ -108,7 +109,7 @@ def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Pat
         node.signal(signal.SIGTERM)
         *_, heartbeat, last = events
         assert last["type"] == client.get("/changes").json()["type"] == "/problems/draining"
-        assert long_poll.result(10).json() == {"data": [], "cursor": heartbeat["id"], "more": False}
+        assert long_poll.result(10).json() == {"data": [], "cursor": heartbeat["id"], "more": False, "time": ANY}
         client.put("/kv/late", content="1").raise_for_status()
     with running_node(settings) as node, make_client(node) as client, stream(client, after=heartbeat["id"]) as events:
         assert next(events)["key"] == "late"

@@ -3,24 +3,24 @@
 In each round, the poller reads the high watermarks of the log. Watchers at the same position share one page, which has
 the changes that any of them wants. Only the watchers with a matching key wake up. `pages` says what a page promises.
 
+A round reads only short pages, so that the watchers that keep up never wait for long. Longer pages are read beside the
+rounds, two at a time.
+
 The feed caches nothing. Every entry that a watcher gets was read after the watcher asked. So a watcher never sees
 versions go back, even if its previous request went to another node.
 
 The log has only stored writes. So that watchers do not lag with the workers, the feed stores the accepted writes under
 their prefixes once a second. It also stores those of each expired key before it reports the expiry, because a
-renewal may still be queued.
+renewal may still be queued. For the same reason, the time of a page is never later than the last time at which the
+accepted writes under its prefix were stored.
 """
 
 import asyncio
 import time
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, islice
-from operator import itemgetter
-from typing import Final, NamedTuple, Protocol
-
-import msgspec
+from operator import attrgetter
+from typing import Final, Protocol
 
 from kvcore.backends.changelog import HighWatermarks
 from kvcore.backends.key_range import KeyRange
@@ -28,8 +28,10 @@ from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.errors import DamagedStoreError, KvcoreError, outcome_not_applied, unwrap
 from kvcore.model import Entry
+from kvcore.node.changes.draft import SharedPage, drop_covered
 from kvcore.node.changes.log import ChangeLogReader, Position
-from kvcore.node.changes.pages import ChangeEvent, KeyBacklog, PageReader, PageRequest, SharedPage, drop_covered
+from kvcore.node.changes.pages import KeyBacklog, PageReader
+from kvcore.node.changes.watchers import Group, Page, StoredBacklog, Watcher, deliver
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.changes import MAX_CHANGES
@@ -39,52 +41,15 @@ _POLL_INTERVAL_S: Final = 0.025
 _ROUND_DELAY_S: Final = 0.01
 _BACKLOG_INTERVAL_S: Final = 1.0
 _MAX_READS_PER_ROUND: Final = 3
-"""The pages that one round reads. Without this limit, lagging watchers could take all connections to the store."""
+"""The short pages that one round reads. The watchers that keep up wait for all of them."""
+_MAX_DELAY_S: Final = 2.0
+"""A watcher that has not had its turn this long after its wait gets an empty page, before its client gives up."""
 
 
 class _Backlog(KeyBacklog, Protocol):
     """What the feed needs of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
 
     async def store_ranges(self, ranges: Sequence[KeyRange]) -> None: ...
-
-
-class Page(msgspec.Struct, frozen=True):
-    """Changes, and the position after them. Unless there are `more`, the watcher's copy is the store at one moment.
-
-    Only watchers with the same position and the same prefix get the same page. `encoded` keeps its changes in each
-    format that was sent, so that the work for each further watcher does not depend on the number of changes.
-    """
-
-    changes: Sequence[ChangeEvent]
-    position: Position
-    more: bool
-    encoded: dict[Hashable, Sequence[tuple[str, bytes]]] = {}
-
-
-class _Watcher(msgspec.Struct, eq=False):
-    """A waiting call of `Feed.read`. Its position also advances past changes that do not match its prefix."""
-
-    position: Position | None
-    prefix: str
-    limit: int
-    deadline_at: float
-    result: asyncio.Future[Page | Exception] | None
-
-    def resolve(self, result: Page | Exception) -> None:
-        if self.result is not None and not self.result.done():
-            self.result.set_result(result)
-        self.result = None  # the poller keeps the watcher for the whole round, but must not keep its page in memory
-
-
-class _Group(NamedTuple):
-    """The watchers that share a page, because they have the same position and the same limit."""
-
-    request: PageRequest
-    watchers: Sequence[_Watcher]
-
-    def fail(self, error: Exception) -> None:
-        for watcher in self.watchers:
-            watcher.resolve(error)
 
 
 class Feed:
@@ -95,19 +60,24 @@ class Feed:
         self._log = ChangeLogReader(store)
         self._pages = PageReader(settings, store, self._log, now_ms)
         self.page_bytes = self._pages.page_bytes
+        self.now_ms = now_ms
         self._metrics = metrics.changes
 
-        self._watchers: dict[_Watcher, None] = {}  # an ordered set: the watcher served longest ago is first
+        self._watchers: dict[Watcher, None] = {}  # an ordered set: the watcher served longest ago is first
         self._wakeup = asyncio.Event()
         self._watermarks = HighWatermarks(epoch=0, numbers=())
         self._log_end = Position((), 0)  # the position at `_watermarks`
         self._live_position: Position | None = None  # the position of the watchers that keep up
+        self._stored_backlog = StoredBacklog(0, ())
+        self._busy_readers: set[str] = set()  # which of the two long pages are being read
         self.is_draining = False
 
-    async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
+    async def read(
+        self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, values: bool = True, wait_s: float = 0
+    ) -> Page:
         """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one.
 
-        If `after` is None, start now.
+        If `after` is None, start now. With a `limit` of 0, only check the position.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
@@ -115,7 +85,7 @@ class Feed:
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Page | Exception] = loop.create_future()
-        watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, future)
+        watcher = Watcher(after, prefix, limit, values, loop.time() + wait_s, future)
         self._watchers[watcher] = None
         # Only a watcher that is up to date, and willing to wait, can be left to the poller's next regular round.
         if not wait_s or after is None or after != self._live_position:
@@ -165,73 +135,100 @@ class Feed:
         """Store the accepted writes that watchers wait for, until cancelled. The watchers get any error."""
         while True:
             await asyncio.sleep(_BACKLOG_INTERVAL_S)  # the cache does not announce accepted writes
-            prefixes = drop_covered({watcher.prefix for watcher in self._watchers})
+            prefixes = {watcher.prefix for watcher in self._watchers}
+            stored = StoredBacklog(self.now_ms(), prefixes)
             try:
-                await backlog.store_ranges([KeyRange().with_prefix(prefix) for prefix in prefixes])
+                await backlog.store_ranges([KeyRange().with_prefix(prefix) for prefix in drop_covered(prefixes)])
+                self._stored_backlog = stored
             except KvcoreError as error:
                 for watcher in self._watchers:
                     watcher.resolve(error)
 
     async def poll(self, backlog: _Backlog) -> None:
         """Serve watchers, until cancelled."""
-        while True:
-            with suppress(TimeoutError):
-                # `_live_position` stays set until a round finds no watchers. Only then sleep without a timeout.
-                is_watched = self._watchers or self._live_position
-                async with asyncio.timeout(_POLL_INTERVAL_S if is_watched else None):
-                    await self._wakeup.wait()
-            self._wakeup.clear()
+        async with asyncio.TaskGroup() as long_reads:
+            while True:
+                with suppress(TimeoutError):
+                    # `_live_position` stays set until a round finds no watchers. Only then sleep without a timeout.
+                    is_watched = self._watchers or self._live_position
+                    async with asyncio.timeout(_POLL_INTERVAL_S if is_watched else None):
+                        await self._wakeup.wait()
+                self._wakeup.clear()
 
-            # List the watchers before reading the high watermarks. A watcher that arrives later may come from another
-            # node with a position beyond these watermarks, and its cursor would look invalid.
-            watchers = list(self._watchers)
-            try:
-                with outcome_not_applied():
-                    await self._poll_once(watchers, backlog)
-            except Exception as error:  # noqa: BLE001 - each watcher raises it
-                for watcher in watchers:
-                    watcher.resolve(error)
+                # List the watchers before reading the high watermarks. A watcher that arrives later may come from
+                # another node with a position beyond these watermarks, and its cursor would look invalid.
+                watchers = [watcher for watcher in self._watchers if not watcher.is_being_served]
+                try:
+                    with outcome_not_applied():
+                        await self._poll_once(watchers, backlog, long_reads)
+                except Exception as error:  # noqa: BLE001 - each watcher raises it
+                    for watcher in watchers:
+                        watcher.resolve(error)
 
-            # Let the watchers send their pages and ask again, so that they can share the next read.
-            await asyncio.sleep(_ROUND_DELAY_S)
+                # Let the watchers send their pages and ask again, so that they can share the next read.
+                await asyncio.sleep(_ROUND_DELAY_S)
 
-    async def _poll_once(self, watchers: Sequence[_Watcher], backlog: _Backlog) -> None:
+    async def _poll_once(self, watchers: Sequence[Watcher], backlog: _Backlog, long_reads: asyncio.TaskGroup) -> None:
         """Run one round: find the end of the log, and read pages for some of the watchers behind it."""
         if not watchers:
             self._live_position = None
             return
 
+        now_ms = self.now_ms()
+        stored = self._stored_backlog if backlog.may_exist else None
         watermarks = await self._log.watermarks()
         log_end = await self._find_log_end(watermarks, watchers)
 
-        idle: list[_Watcher] = []
-        lagging: dict[tuple[Position, int], list[_Watcher]] = {}  # by position and limit
+        idle: list[Watcher] = []
+        lagging: dict[tuple[Position, int, int], list[Watcher]] = {}
         for watcher in watchers:
             if watcher.position is None or watcher.position == log_end:
                 idle.append(watcher)
             else:
-                lagging.setdefault((watcher.position, watcher.limit), []).append(watcher)
+                lagging.setdefault((watcher.position, watcher.limit, watcher.lane), []).append(watcher)
+        groups = [
+            Group(position, limit, sharers, is_keeping_up=(position, limit) == (self._live_position, MAX_CHANGES))
+            for (position, limit, _), sharers in lagging.items()
+        ]
 
         # Idle watchers have no changes to get, but their time to wait may be over.
-        self._deliver(idle, [], self._log_end, more=False)
+        deliver(idle, SharedPage([], self._log_end, self._watermarks, now_ms), stored, wake_all=self.is_draining)
         # `_live_position` follows the watchers that keep up. If none is left there, it jumps to the end of the log.
-        if (self._live_position, MAX_CHANGES) not in lagging:
+        if not any(group.is_keeping_up for group in groups):
             self._live_position = log_end
-        if len(lagging) > _MAX_READS_PER_ROUND:
+
+        near: list[Group] = []
+        far: list[Group] = []
+        for group in groups:
+            is_far = not group.position.is_near(watermarks) or any(each.needs_long_page for each in group.watchers)
+            (far if is_far and group.limit else near).append(group)
+
+        for reader, group in self._assign_readers(far):
+            long_reads.create_task(self._serve_far(reader, group, watermarks, backlog, stored))
+        if len(near) > _MAX_READS_PER_ROUND:
             self._wakeup.set()
-
-        near: list[_Group] = []
-        reads = []
-        for group in _choose_groups(lagging):
-            if group.request.after.is_near(watermarks):
-                near.append(group)
-            else:
-                reads.append(self._serve_far(group, watermarks, backlog))
         if near:
-            reads.append(self._serve_near(near, backlog))
-        await asyncio.gather(*reads)
+            await self._serve_near(_choose_groups(near), backlog, stored)
 
-    async def _find_log_end(self, watermarks: HighWatermarks, watchers: Sequence[_Watcher]) -> Position | None:
+    def _assign_readers(self, groups: list[Group]) -> Iterator[tuple[str, Group]]:
+        """Yield a group for each reader of long pages that is free. The first group has waited longest."""
+        # Each reader has its own rule, so that neither a short way nor a long way waits without end.
+        for reader in ("longest waiting", "nearest"):
+            if groups and reader not in self._busy_readers:
+                group = max(groups, key=attrgetter("rank")) if reader == "nearest" else groups[0]
+                groups.remove(group)
+                self._busy_readers.add(reader)
+                for watcher in group.watchers:
+                    watcher.is_being_served = True
+                yield reader, group
+
+        late_at = asyncio.get_running_loop().time() - _MAX_DELAY_S
+        for group in groups:
+            for watcher in group.watchers:
+                if watcher.deadline_at <= late_at or self.is_draining:
+                    watcher.resolve(Page((), group.position, more=True, missed_key=watcher.missed_key))
+
+    async def _find_log_end(self, watermarks: HighWatermarks, watchers: Sequence[Watcher]) -> Position | None:
         """Return the position at the high watermarks. Return None if that takes a read, and no watcher can be there."""
         if watermarks != self._watermarks:
             positions = {watcher.position for watcher in watchers}
@@ -242,34 +239,51 @@ class Feed:
             self._watermarks = watermarks
         return self._log_end
 
-    async def _serve_far(self, group: _Group, watermarks: HighWatermarks, backlog: _Backlog) -> None:
-        """Read one page for watchers that cannot catch up in this round."""
+    async def _serve_far(
+        self, reader: str, group: Group, watermarks: HighWatermarks, backlog: _Backlog, stored: StoredBacklog | None
+    ) -> None:
+        """Read a long page."""
         try:
-            page = await self._pages.read(group.request, watermarks)
-        except KvcoreError as error:
+            await self._hand_out(group, await self._pages.read_long(group.request, watermarks), backlog, stored)
+        except Exception as error:  # noqa: BLE001 - each watcher raises it
             group.fail(error)
-        else:
-            await self._hand_out(group, page, backlog)
+        finally:
+            for watcher in group.watchers:
+                watcher.is_being_served = False
+            self._busy_readers.remove(reader)
+            self._wakeup.set()
 
-    async def _serve_near(self, groups: Sequence[_Group], backlog: _Backlog) -> None:
-        """Read one page for each group that may catch up in this round."""
-        pages: Sequence[SharedPage | KvcoreError]
+    async def _serve_near(self, groups: Sequence[Group], backlog: _Backlog, stored: StoredBacklog | None) -> None:
+        """Read a short page for each group."""
+        pages: Sequence[SharedPage | KvcoreError | None]
         try:
-            pages = await self._pages.read_in_snapshot([group.request for group in groups])
+            pages = await self._pages.read_short([group.request for group in groups])
         except KvcoreError as error:
             if isinstance(error, DamagedStoreError) and len(groups) > 1:  # the other groups may need no damaged key
                 for group in groups:
-                    await self._serve_near([group], backlog)
+                    await self._serve_near([group], backlog, stored)
                 return
             pages = [error] * len(groups)
 
         for group, page in zip(groups, pages, strict=True):
-            await self._hand_out(group, page, backlog)
+            if page is not None:
+                await self._hand_out(group, page, backlog, stored)
+                continue
 
-    async def _hand_out(self, group: _Group, page: SharedPage | KvcoreError, backlog: _Backlog) -> None:
+            for watcher in group.watchers:
+                watcher.needs_long_page = True
+            self._wakeup.set()
+
+    async def _hand_out(
+        self, group: Group, page: SharedPage | KvcoreError, backlog: _Backlog, stored: StoredBacklog | None
+    ) -> None:
         """Give a page or an error to the watchers of a group."""
         try:
-            page = await self._pages.hide_renewed(unwrap(page), backlog)
+            page = unwrap(page)
+            if group.split(page):
+                self._wakeup.set()
+                return
+            page = await self._pages.hide_renewed(page, backlog)
         except KvcoreError as error:
             group.fail(error)
             return
@@ -278,75 +292,28 @@ class Feed:
             self._watermarks = page.watermarks
             self._log_end = page.position
 
-        are_keeping_up = group.request.after == self._live_position and group.request.limit == MAX_CHANGES
-        if are_keeping_up and page.oldest_at_us is not None:  # only their delay says how fast the feed is
+        if group.is_keeping_up and page.oldest_at_us is not None:  # only their delay says how fast the feed is
             self._metrics.delay.observe(max(0.0, time.time() - page.oldest_at_us / 1e6))
-        if are_keeping_up or (self._live_position is None and not page.more):
+        if group.is_keeping_up or (self._live_position is None and not page.more):
             self._live_position = page.position
 
-        self._deliver(group.watchers, page.changes, page.position, more=page.more)
+        deliver(group.watchers, page, stored, wake_all=self.is_draining)
 
         # Let the other watchers go first in the next round, and start that round soon if the log has more.
         for watcher in group.watchers:
+            watcher.lane = 0
+            watcher.needs_long_page = False
             if watcher in self._watchers:
                 self._watchers[watcher] = self._watchers.pop(watcher)  # move it to the end
         if page.more:
             self._wakeup.set()
 
-    def _deliver(
-        self, watchers: Sequence[_Watcher], changes: Sequence[ChangeEvent], position: Position, *, more: bool
-    ) -> None:
-        """Move watchers to a position. Wake the watchers that match a change, or whose time is over."""
-        by_prefix = _group_by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
-        now_s = asyncio.get_running_loop().time()
 
-        due: dict[str, list[_Watcher]] = {}
-        for watcher in watchers:
-            watcher.position = position
-            if watcher.prefix in by_prefix or watcher.deadline_at <= now_s or self.is_draining:
-                due.setdefault(watcher.prefix, []).append(watcher)
-
-        # The watchers of a page run one after the other. So the part of a page that does not fit into the memory budget
-        # is freed before the next page is encoded.
-        for prefix, sharers in due.items():
-            page = Page(by_prefix.get(prefix, ()), position, more)
-            for watcher in sharers:
-                watcher.resolve(page)
-
-
-def _choose_groups(lagging: dict[tuple[Position, int], list[_Watcher]]) -> list[_Group]:
+def _choose_groups(groups: Sequence[Group]) -> list[Group]:
     """Return the groups that this round serves, the one that is furthest behind first.
 
-    Prefer the watchers that are nearest to the end of the log. But use one read for the watcher that has waited
-    longest, so that no watcher starves.
+    Prefer the watchers that are nearest to the end of the log. But use one read for the group that has waited longest,
+    which is the first, so that every group has its turn.
     """
-
-    def get_progress(position_and_limit: tuple[Position, int]) -> tuple[int, int]:
-        position, limit = position_and_limit
-        return sum(position.numbers), limit
-
-    longest_waiting = islice(lagging, 1)
-    nearest = sorted(lagging, key=get_progress, reverse=True)
-    chosen = islice(dict.fromkeys(chain(longest_waiting, nearest)), _MAX_READS_PER_ROUND)
-
-    groups = []
-    for position, limit in sorted(chosen, key=get_progress):
-        watchers = lagging[position, limit]
-        groups.append(_Group(PageRequest(position, limit, {watcher.prefix for watcher in watchers}), watchers))
-    return groups
-
-
-def _group_by_prefix(changes: Sequence[ChangeEvent], prefixes: set[str]) -> dict[str, list[ChangeEvent]]:
-    """Return the changes for each prefix that has any, in their order, without trying each prefix on each key."""
-    # Sort by key, so that the keys with a prefix form one slice. `order` leads back to the positions in `changes`.
-    order = sorted(range(len(changes)), key=lambda index: changes[index].key)
-    keys = [changes[index].key for index in order]
-
-    groups: dict[str, list[ChangeEvent]] = {}
-    for prefix in prefixes:
-        start = bisect_left(keys, prefix)
-        if start < len(keys) and keys[start].startswith(prefix):
-            cut_to_prefix_length = itemgetter(slice(len(prefix)))
-            stop = bisect_right(keys, prefix, start, key=cut_to_prefix_length)
-            groups[prefix] = [changes[index] for index in sorted(order[start:stop])]
-    return groups
+    nearest = sorted(groups[1:], key=attrgetter("rank"), reverse=True)
+    return sorted([groups[0], *nearest[: _MAX_READS_PER_ROUND - 1]], key=attrgetter("rank"))

@@ -48,8 +48,9 @@ class ReadLimits(NamedTuple):
         return ReadLimits(self.records // 2, self.key_bytes // 2, self.keys // 2)
 
 
-_FEED_LIMITS: Final = ReadLimits(records=1024, key_bytes=64 << 10)
-"""Enough for a full page of changes. A watcher catches up only if one read holds all commits since its last page."""
+_FEED_LIMITS: Final = ReadLimits(records=2048, key_bytes=256 << 10)
+"""A page can take several reads. Smaller reads would waste round trips, and larger reads would hold the event loop."""
+_CHECK_LIMITS: Final = ReadLimits(records=1, key_bytes=1)
 _TRIM_LIMITS: Final = ReadLimits(records=512, key_bytes=MAX_READ_BYTES)
 
 
@@ -74,6 +75,11 @@ class Position(NamedTuple):
 
         partition, key_count = self.partial
         return f"{text}-{partition:x}-{key_count:x}"
+
+    @property
+    def progress(self) -> int:
+        """How many records have been read completely."""
+        return sum(self.numbers) - (self.partial is not None)
 
     def covers(self, watermarks: HighWatermarks) -> bool:
         """Return True if no partition is behind the high watermarks."""
@@ -100,13 +106,20 @@ class Position(NamedTuple):
         return cls(numbers, int(checksum, 16), partial)
 
 
-class LogEntry(NamedTuple):
-    """A key in the log, its version, the time of its record, and the position after it."""
+class LogRecord(NamedTuple):
+    """A record with its time and the position after it. The reader has already passed its first `skip_count` keys."""
 
-    key: str
-    version: Version
+    versions: ChangeRecord
+    partition: int
     at_us: int
-    position: Position
+    end: Position
+    skip_count: int
+
+    def after(self, key_count: int) -> Position:
+        """Return the position after so many of the sorted keys."""
+        if key_count == len(self.versions):
+            return self.end
+        return Position(self.end.numbers, self.end.checksum, (self.partition, key_count))
 
 
 class TrimResult(NamedTuple):
@@ -166,33 +179,27 @@ class ChangeLogReader:
         times_us = [header.at_us for header in await self._headers(ids) if header is not None]
         return len(times_us) == len(ids) and _checksum(watermarks, times_us) == position.checksum
 
-    async def read(self, after: Position, watermarks: HighWatermarks) -> Iterator[LogEntry]:
-        """Return the next keys after a position, oldest first.
+    async def read(self, after: Position, watermarks: HighWatermarks, *, check_only: bool = False) -> list[LogRecord]:
+        """Return the next records after a position, oldest first. With `check_only`, return none.
 
         `watermarks` must have been read after the position was made.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
         """
-        numbers, times, records = await self._next_records(after, watermarks, _FEED_LIMITS)
+        limits = _CHECK_LIMITS if check_only else _FEED_LIMITS
+        numbers, times, records = await self._next_records(after, watermarks, limits)
 
-        def iter_entries(record_id: RecordId, at_us: int, record: ChangeRecord) -> Iterator[LogEntry]:
-            skip_count = 0
-            if after.partial and record_id.number == numbers[record_id.partition]:
-                _, skip_count = after.partial  # the watcher has already read the first keys of this record
+        result = []
+        for (partition, number), at_us, record in () if check_only else records:
+            skip_count = after.partial[1] if after.partial and number == numbers[partition] else 0
 
             # Move the position to this record. `numbers` and `times` have the last record read in each partition.
-            numbers[record_id.partition] = record_id.number
-            times[record_id.partition] = at_us
-            new_numbers = _strip_zeros(numbers)
-            checksum = _checksum(watermarks, list(times.values()))
-
-            # Each key gets a position to continue from. Within a record, `partial` says how many keys were read.
-            for count, key in enumerate(sorted(record)[skip_count:], start=skip_count + 1):
-                partial = (record_id.partition, count) if count < len(record) else None
-                yield LogEntry(key, record[key], at_us, Position(new_numbers, checksum, partial))
-
-        return (entry for record in records for entry in iter_entries(*record))
+            numbers[partition] = number
+            times[partition] = at_us
+            end = Position(_strip_zeros(numbers), _checksum(watermarks, list(times.values())))
+            result.append(LogRecord(record, partition, at_us, end, skip_count))
+        return result
 
     async def versions(
         self, after: Position, watermarks: HighWatermarks, limits: ReadLimits

@@ -15,6 +15,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -27,6 +28,7 @@ from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
 from kvcore.model import Entry, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
+from kvcore.node.changes.starvation import STARVED, Miss, track_miss
 from kvcore.node.logs import log_fields
 from kvcore.wire.decoding import json_decoder
 
@@ -40,6 +42,8 @@ _RENEWAL_S: Final = 3.0
 _TAKEOVER_S: Final = 10.0
 _STANDBY_INTERVAL_S: Final = 1.0
 _SLOW_HANDLER_S: Final = 60.0
+_MAX_CHANGES_PER_CALL: Final = 1000
+"""A handler can pass its changes on in one batch or transaction."""
 
 
 class _State(msgspec.Struct, frozen=True):
@@ -67,12 +71,17 @@ class Follower:
         self._own_cursor = ""  # the first cursor that this process has found, or the last that the feed has given it
         self._lock = asyncio.Lock()
         self._handler_overdue_at = math.inf
+        self._miss: Miss | None = None
 
     @property
     def problem(self) -> str:
-        """A warning if the handler seems to hang, or an empty string."""
-        is_slow = asyncio.get_running_loop().time() > self._handler_overdue_at
-        return f"its handler of changes has not returned for {_SLOW_HANDLER_S:g} s" if is_slow else ""
+        """A warning if the handler seems to hang or keeps missing keys, or an empty string."""
+        if asyncio.get_running_loop().time() > self._handler_overdue_at:
+            return f"its handler of changes has not returned for {_SLOW_HANDLER_S:g} s"
+        # A watcher would start again with a listing. A handler cannot, because it would never get the deletions.
+        if self._miss is not None and self._miss.is_starving:
+            return f"{STARVED}. It gets them when the writes pause: make its handler of changes faster"
+        return ""
 
     async def prepare(self) -> None:
         """Create the cursor key if it is missing, with the end of the log. May raise `UnavailableError`."""
@@ -98,6 +107,7 @@ class Follower:
                 if not ownership.expired():  # the handler has raised this error itself
                     raise
             finally:
+                self._miss = None
                 with suppress(KvcoreError):
                     await self._save(_NO_OWNER)  # lets another process take over at once
 
@@ -153,18 +163,19 @@ class Follower:
             elif error := find_unreadable(key, entry):  # the right settings make it readable, so do not skip it
                 raise error
 
-        if changes:
+        for part in batched(changes.items(), _MAX_CHANGES_PER_CALL, strict=False):
             is_still_owner = await self._save(self._id)  # this also saves the cursor of the previous page
             if not is_still_owner:
                 return False
 
             self._handler_overdue_at = asyncio.get_running_loop().time() + _SLOW_HANDLER_S
             try:
-                await self._handle(changes)
+                await self._handle(dict(part))
             finally:
                 self._handler_overdue_at = math.inf
 
         self._cursor = self._own_cursor = str(page.position)
+        self._miss = track_miss(self._miss, page, self._feed.now_ms())
         return True
 
     async def _replace_expired_cursor(self) -> None:
@@ -197,7 +208,7 @@ class Follower:
 
     async def _is_valid(self, position: Position) -> bool:
         try:
-            await self._feed.read(position, self.prefix)
+            await self._feed.read(position, self.prefix, limit=0)
         except CursorExpiredError:
             return False
         return True

@@ -11,7 +11,7 @@ import pytest
 
 from kvcore.errors import DamagedStoreError
 from kvcore.model import Entry, Mutation
-from kvcore.node.changes.log import Position, ReadLimits
+from kvcore.node.changes.log import ChangeLogReader, Position, ReadLimits
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import now_ms
 from kvcore_store_memory.store import MemoryStore
@@ -196,8 +196,12 @@ async def test_a_key_on_a_skipped_page_is_not_forgotten(harness: FeedHarness, mo
             await harness.write("a", value=b"2")
         return await get(keys)
 
+    async def write_and_read(read):
+        await harness.write("a")
+        return await read(harness.store)
+
     monkeypatch.setattr("kvcore.node.changes.log._FEED_LIMITS", ReadLimits(records=512, key_bytes=1))
-    monkeypatch.delattr(PartitionedStore, "log_snapshot")
+    monkeypatch.setattr(harness.store, "log_snapshot", write_and_read)
     monkeypatch.setattr(harness.store, "get", write_and_get)
     start = await harness.current_cursor()
     await harness.write("a")
@@ -257,14 +261,19 @@ async def test_a_thousand_commits_fit_into_the_last_page(harness: FeedHarness) -
     assert [len(copy) for copy in list_copies(await read_pages(harness, start, 1))] == [1000]
 
 
-async def test_a_watcher_that_is_behind_gets_full_pages_from_one_busy_partition(
+async def test_a_read_of_the_log_is_full_with_one_busy_partition(
     harness: FeedHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PostgreSQL writes most records into its first partition."""
     monkeypatch.setattr("kvcore.node.changes.log._FEED_LIMITS", ReadLimits(records=30, key_bytes=1 << 20))
     partitions = iter([1, 2, *[0] * 60])
     monkeypatch.setattr(harness.store.random, "choice", lambda _: next(partitions))
-    start = await harness.current_cursor()
+    position = Position.parse(await harness.current_cursor())
     for number in range(62):
         await harness.write(f"{number}")
-    assert [len(page["data"]) for page in await read_pages(harness, start, 3)] == [30, 30, 2]
+
+    log = ChangeLogReader(harness.node.tiers["store"])
+    for count in (30, 30, 2):
+        records = await log.read(position, await log.watermarks())
+        assert len(records) == count
+        position = records[-1].end

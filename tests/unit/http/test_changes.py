@@ -160,13 +160,13 @@ async def test_every_change_has_a_cursor_that_resumes_after_it(harness: FeedHarn
     ]
 
 
-@pytest.mark.parametrize("start", ["beginning", "cursor"])
-async def test_large_values_end_a_page_early(harness: FeedHarness, start: str) -> None:
-    """The rest of the batch comes on the next pages."""
+@pytest.mark.parametrize(("start", "fitting"), [("beginning", 2), ("cursor", 9)])
+async def test_large_values_end_a_page_early(harness: FeedHarness, start: str, fitting: int) -> None:
+    """The rest comes on the next pages. A page that can reach the end of the log has four times the room."""
     start = await harness.current_cursor() if start == "cursor" else start
-    await harness.write(*"abcde", value=b"1" * 4000)
-    assert len((await harness.page(after=start, values=True))["data"]) == 2
-    assert await harness.keys(start, values=True) == list("abcde")
+    await harness.write(*"abcdefghijkl", value=b"1" * 4000)
+    assert len((await harness.page(after=start, values=True))["data"]) == fitting
+    assert await harness.keys(start, values=True) == list("abcdefghijkl")
 
 
 @pytest.mark.parametrize("has_changed", [False, True])
@@ -189,8 +189,8 @@ async def test_a_full_page_leaves_out_a_key_that_changes_again(harness: FeedHarn
     start = await harness.current_cursor()
     for key in "abcdb":
         await harness.write(key, value=b"1" * 4000)
-    assert [item["key"] for item in (await harness.page(after=start))["data"]] == ["a", "c"]
-    assert await harness.keys(start) == list("acdb")
+    assert [item["key"] for item in (await harness.page(after=start, limit=2))["data"]] == ["a", "c"]
+    assert await harness.keys(start, limit=2) == list("acdb")
 
 
 async def test_polls_do_not_close_the_circuit_breaker_of_the_store(harness: FeedHarness) -> None:

@@ -15,6 +15,7 @@ from prometheus_client import Gauge, generate_latest
 
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
+from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.instance import Node
 from kvcore.node.lifespans.follower import Follower
@@ -242,6 +243,43 @@ async def test_each_change_is_handled_once_across_processes_restarts_and_failure
     async with recorder.open():
         await recorder.wait_for("while stopped", timeout_s=2)
     assert recorder.keys == ["a", "b", "while stopped"]
+
+
+async def test_a_handler_that_keeps_missing_keys_is_named_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It cannot start again with a listing, so it goes on, and gets the keys when the writes pause."""
+    monkeypatch.setitem(Feed.read.__kwdefaults__, "limit", 2)
+    recorder = Recorder()
+    async with recorder.open() as node:
+
+        async def rewrite() -> None:
+            await node.service.transact([Write(f"hot/{name}", b"1") for name in "abcdefgh"])
+            await asyncio.sleep(1)  # in virtual time
+
+        recorder.faults = [rewrite] * 80
+        await node.service.transact([Write("first", b"1")])
+        await asyncio.sleep(75)  # in virtual time
+        assert "'sample': this watcher has missed the same keys" in (await node.health()).detail
+        await recorder.wait_for("hot/h")
+        await asyncio.sleep(5)  # in virtual time
+        assert "sample" not in ((await node.health()).detail or "")
+
+
+async def test_a_handler_gets_no_more_changes_than_fit_into_a_transaction() -> None:
+    """A page has more."""
+    recorder = Recorder()
+    counts: list[int] = []
+
+    async def count() -> None:
+        counts.append(len(recorder.keys))
+
+    recorder.faults = [count, count, lambda: asyncio.sleep(2)]
+    async with recorder.open() as node:
+        await node.service.transact([Write("first", b"1")])
+        await asyncio.sleep(1)  # in virtual time; the handler is now busy
+        for part in "ab":
+            await node.service.transact([Write(f"{part}{number:03}", b"1") for number in range(600)])
+        await recorder.wait_for("b599")
+    assert counts == [1, 1001]
 
 
 async def test_a_damaged_value_holds_up_no_other_change(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,0 +1,87 @@
+"""Notices a watcher that keeps missing the same key.
+
+A watcher gets a key only if the key does not change again before the watcher has reached its record. If more keys keep
+changing than a page holds, the same keys can lose every time. No page of a bounded size avoids that, so the watcher
+must be told. Nodes keep no state for a watcher, so its cursor names one key that it has missed, until that key arrives.
+
+The time counts in *laps*. A lap ends when the watcher reaches the place where the log ended at the start of the lap.
+A watcher with a long way to go also misses a busy key for minutes, but each of its laps is shorter than the one before.
+"""
+
+import re
+import zlib
+from typing import Final, NamedTuple, Self
+
+from kvcore.node.changes.watchers import Page
+
+STARVED: Final = (
+    "this watcher has missed the same keys for a minute, because more keys keep changing between its requests than fit"
+    " into a page"
+)
+_MAX_MISSED_MS: Final = 60_000
+_LONG_LAP_MS: Final = 20_000
+"""A longer lap counts as only this long, because the watcher may just have been stopped for a while."""
+_GAIN: Final = 0.9
+"""A lap that takes less than this share of the best lap shows that the watcher is catching up."""
+_NO_LAP_MS: Final = 1 << 40
+_CHECKSUM_DIGITS: Final = 8
+_IN_CURSOR: Final = re.compile(r"(?:\.0[0-9a-f]{1,11}){5}")
+"""Five numbers after the checksum. Their leading zeros tell them from the numbers of a position."""
+
+
+class Miss(NamedTuple):
+    """A key that a watcher has missed, and has not got since.
+
+    Attributes:
+        key_hash: The key's checksum.
+        lap_end: The `Position.progress` at which the present lap ends.
+        lap_started_ms: The Unix time at which it has begun.
+        best_lap_ms: The shortest lap since the last long lap.
+        missed_ms: The total of the laps in which the watcher has not gained.
+    """
+
+    key_hash: int
+    lap_end: int
+    lap_started_ms: int
+    best_lap_ms: int = _NO_LAP_MS
+    missed_ms: int = 0
+
+    @property
+    def is_starving(self) -> bool:
+        """Whether the watcher has missed the key for too long."""
+        return self.missed_ms >= _MAX_MISSED_MS
+
+    def add_to(self, cursor: str) -> str:
+        """Return a cursor that has this miss."""
+        return cursor[:_CHECKSUM_DIGITS] + ".0%x" * len(self) % self + cursor[_CHECKSUM_DIGITS:]
+
+    @classmethod
+    def split_off(cls, cursor: str) -> tuple[Self | None, str]:
+        """Return the miss in a cursor, if it has one, and the cursor without it."""
+        match = _IN_CURSOR.match(cursor, _CHECKSUM_DIGITS)
+        if match is None:
+            return None, cursor
+        numbers = (int(number, 16) for number in match[0].split(".")[1:])
+        return cls(*numbers), cursor[:_CHECKSUM_DIGITS] + cursor[match.end() :]
+
+
+def track_miss(miss: Miss | None, page: Page, now_ms: int) -> Miss | None:
+    """Return what a watcher is missing after it has got a page."""
+    if not page.more:
+        return None
+
+    lap_end = max(page.log_end, page.position.progress + 1)
+    if miss is None or any(_hash(change.key) == miss.key_hash for change in page.changes):
+        return None if page.missed_key is None else Miss(_hash(page.missed_key), lap_end, now_ms)
+    if page.position.progress < miss.lap_end:
+        return miss
+
+    lap_ms = max(0, now_ms - miss.lap_started_ms)  # another node's clock may be ahead
+    is_gaining = lap_ms < _GAIN * miss.best_lap_ms
+    best_lap_ms = lap_ms if is_gaining or lap_ms > _LONG_LAP_MS else miss.best_lap_ms
+    missed_ms = miss.missed_ms + (0 if is_gaining else min(lap_ms, _LONG_LAP_MS))
+    return Miss(miss.key_hash, lap_end, now_ms, best_lap_ms, missed_ms)
+
+
+def _hash(key: str) -> int:
+    return zlib.crc32(key.encode())
