@@ -89,7 +89,7 @@ def limited_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProce
     [pytest.param("embedded", marks=pytest.mark.nightly), pytest.param("production", marks=pytest.mark.servers)],
     indirect=True,
 )
-@pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite", "lock"])
+@pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite", "lock", "mirror"])
 def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node: NodeProcess, name: str) -> None:
     """All its tests pass, and none is skipped."""
     options = "--testTimeout=100000 --hookTimeout=100000 --reporter=default --reporter=json --outputFile=report.json"

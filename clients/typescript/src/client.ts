@@ -2,6 +2,7 @@ import { Batch, buildTransactionCall, unwrap } from "./batch.js";
 import { KvcoreError, withOutcome } from "./errors.js";
 import { checkText, stringify } from "./json.js";
 import { LockState } from "./lock.js";
+import { LiveMirror } from "./mirror.js";
 import {
   buildPatch,
   buildQuery,
@@ -59,12 +60,15 @@ import type {
   ListOptions,
   Lock,
   LockOptions,
+  Mirror,
+  MirrorOptions,
   Operation,
   PageOptions,
   PatchOptions,
   PutOptions,
   ReadOptions,
   Result,
+  Typed,
   UndoCounts,
   UndoOptions,
   UpdateOptions,
@@ -246,11 +250,23 @@ export class Client {
   /**
    * Return the keys that begin with a prefix and their values, as they were at one moment during this call. The result
    * has all writes of a transaction or none, and is in the order of the keys' bytes.
-   * @throws RequestError with the type "/problems/cursor-expired" if the store has failed over meanwhile. Call it again.
+   * @throws CursorExpiredError if the store has failed over meanwhile. Call it again.
    * @throws UnavailableError also if the store changes faster than this client can follow.
+   * @throws TypeError if a value does not match `type`.
    */
-  async snapshot(prefix = "", options: Abortable = {}): Promise<Map<string, Value>> {
-    return readSnapshot(this, this.#transport, prefix, options);
+  async snapshot<T = Value>(prefix = "", options: Typed<T> & Abortable = {}): Promise<Map<string, T>> {
+    return readSnapshot(this.#transport, (listOptions) => this.keys(prefix, listOptions), prefix, options);
+  }
+
+  /**
+   * Return a live copy of the keys that begin with a prefix. Close it, or declare it with `using`.
+   *
+   * This reads a snapshot, and throws the same errors. The mirror then follows the change feed in the background, and
+   * recovers by itself after an outage or a gap.
+   * @throws RequestError with the type "/problems/response-too-large" if the keys need more than `maxBytes`.
+   */
+  async mirror<T = Value>(prefix = "", options: MirrorOptions<T> = {}): Promise<Mirror<T>> {
+    return new LiveMirror(this.#transport, prefix, options).open();
   }
 
   /** Yield the keys that begin with a prefix, in the order of their bytes. To see one moment, use `snapshot`. */
@@ -379,7 +395,7 @@ export class Client {
 
   /**
    * Yield the changes of the keys that begin with a prefix. After an outage of any length, resume without a gap.
-   * @throws RequestError with the type "/problems/cursor-expired" if that is impossible. Start again from "beginning".
+   * @throws CursorExpiredError if that is impossible. Start again from "beginning".
    */
   async *watch(prefix = "", options: WatchOptions = {}): AsyncGenerator<Change, void> {
     for await (const page of this.watchPages(prefix, options)) yield* untilAborted(page.changes, options.signal);

@@ -37,7 +37,12 @@ export abstract class KvcoreError extends Error {
 
 /** The request was refused. Correct the request, the token or the URL. */
 export class RequestError extends KvcoreError {
-  override readonly name = "RequestError";
+  override readonly name: "RequestError" | "CursorExpiredError" = "RequestError";
+}
+
+/** The change feed cannot continue from this cursor. Start again from "beginning". */
+export class CursorExpiredError extends RequestError {
+  override readonly name = "CursorExpiredError";
 }
 
 /** The key has another version, or an increment would pass one of its bounds. Nothing was changed. */
@@ -118,6 +123,7 @@ export interface Problem {
 export function buildError(problem: Problem, retryAfterMs = 0): KvcoreError {
   const { type, status, detail } = problem;
   if (status === 412) return new ConditionFailedError(detail, { ...problem, outcome: "not-applied" });
+  if (type === "/problems/cursor-expired") return new CursorExpiredError(detail, { type, status, outcome: "not-applied" });
   if (!isTemporary(status) || type === "/problems/unsupported") {
     return new RequestError(detail, { type, status, outcome: problem.outcome ?? "not-applied" });
   }

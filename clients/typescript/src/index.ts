@@ -1,6 +1,7 @@
 export { Client } from "./client.js";
 export {
   ConditionFailedError,
+  CursorExpiredError,
   KvcoreError,
   LockLostError,
   LockTimeoutError,

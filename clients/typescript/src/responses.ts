@@ -166,9 +166,9 @@ export function parseCaller(reply: Reply): Caller {
 }
 
 export function parseChangePage(reply: Reply): ChangePage {
-  const { data, cursor, more } = parseJson(reply);
+  const { data, cursor, more, time } = parseJson(reply);
   expect(typeof cursor === "string" && typeof more === "boolean");
-  return { changes: data.map(toChange), cursor, more };
+  return { changes: data.map(toChange), cursor, more, time: parseTime(time) };
 }
 
 function expect(condition: boolean): asserts condition {

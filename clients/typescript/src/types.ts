@@ -1,3 +1,5 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import type { KvcoreError } from "./errors.js";
 import type { Value } from "./value.js";
 
@@ -213,6 +215,43 @@ export interface ChangePage {
   cursor: string;
   /** It is false once you have caught up. */
   more: boolean;
+  /** If `more` is false, the node's time of the moment that your copy shows. It decides which keys have expired. */
+  time: Date | undefined;
+}
+
+export interface Typed<T> {
+  /** Gets each value, parsed from JSON. It returns the value as your type, or throws. Without it, you get a `Value`. */
+  type?: ((json: any) => T) | undefined;
+}
+
+export interface MirrorOptions<T> extends Typed<T>, Abortable {
+  /**
+   * Gets each change after the first snapshot, with undefined for a key that does not exist. It is not called for a
+   * renewal that keeps the value, nor for an invalid value. If it returns a promise, the next call waits for that, and
+   * gets several changes of a key as one. Its errors are logged.
+   */
+  onChange?: ((key: string, before: T | undefined, after: T | undefined) => unknown) | undefined;
+  /** Reads work until the copy is this old, instead of 5 seconds. */
+  staleIfErrorSeconds?: number | undefined;
+  /** The limit for all names and values, plus 400 bytes for each key. The default is 256 MiB. */
+  maxBytes?: number | undefined;
+}
+
+/**
+ * A live copy of the keys with a prefix. All readers get the same objects, so do not change them.
+ *
+ * A read makes no request. It throws `UnavailableError` if the copy is too old, and `RequestError` if the token was
+ * refused or the prefix has grown beyond `maxBytes`.
+ */
+export interface Mirror<T> extends ReadonlyMap<string, T>, Disposable {
+  /** How long ago the copy was known to be current. While kvcore works, this is up to about 2. */
+  readonly ageSeconds: number;
+  /** The keys whose values are invalid, with the error that `get` throws. Iteration and `size` leave them out. */
+  readonly errors: ReadonlyMap<string, Error>;
+  /** Return all keys at one moment, in which no transaction is split. The result never changes. */
+  copy(): ReadonlyMap<string, T>;
+  /** Stop following, so that Node.js can exit. Reads then throw. Aborting the `signal` does the same. */
+  close(): void;
 }
 
 export interface DeletedCount {

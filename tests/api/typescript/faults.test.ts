@@ -154,17 +154,16 @@ describe("a snapshot", () => {
     expect(items).toEqual(["a=new", "b=new", "\uFFFD=old", "😀=new"]);
   });
 
-  test("drops a key only if it has expired by both clocks", async () => {
+  test("drops a key only if it has expired by the time of the last page", async () => {
     const key = newKey();
     await client.put(key, 1, { ttlSeconds: 600, ...STORED });
     const later = new Date(Date.now() + 3_600_000);
     const count = async (last: Fault) => (await (await startProxy([pass, pass, last])).client.snapshot(key)).size;
-    const withLaterDate = rewrite({}, { Date: later.toUTCString() });
-    expect(await count(withLaterDate)).toBe(1);
+    expect(await count(rewrite({ time: later }))).toBe(0);
 
     const clock = vi.spyOn(Date, "now").mockReturnValue(later.getTime());
     onTestFinished(() => clock.mockRestore());
-    expect([await count(pass), await count(withLaterDate)]).toEqual([1, 0]);
+    expect(await count(rewrite({}, { Date: later.toUTCString() }))).toBe(1);
   });
 
   test("fails after a gap in the log, and if it cannot catch up", async () => {
