@@ -29,7 +29,7 @@ VISITORS: Final = 8
 def read_settings(port: int) -> str:
     """Return the source of Django's settings in the guide."""
     section = (ROOT / "docs/use/redis-clients.md").read_text(encoding="utf-8").partition("## Outages")[2]
-    return f"url = 'redis://{HOST}:{port}/0'\n" + str(re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0])
+    return re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0].replace("127.0.0.1:6380", f"{HOST}:{port}")
 
 
 def wait_for_requests(site: subprocess.Popen[str]) -> None:
