@@ -27,6 +27,7 @@ from kvcore.client._batch_operations import (
 from kvcore.client._clients import AsyncClient, Client
 from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import Memoized
+from kvcore.client._mirrors import AsyncMirror, Mirror
 from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
@@ -67,6 +68,7 @@ __all__ = (
     "AsyncAdmin",
     "AsyncClient",
     "AsyncLock",
+    "AsyncMirror",
     "Backend",
     "CacheStats",
     "Caller",
@@ -97,6 +99,7 @@ __all__ = (
     "Lock",
     "Memoized",
     "Merge",
+    "Mirror",
     "NearCacheStats",
     "NodeCacheStats",
     "Operation",

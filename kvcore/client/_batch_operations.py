@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -43,7 +43,15 @@ class Written(msgspec.Struct, frozen=True, kw_only=True):
     created: bool = False
 
 
-class Put(msgspec.Struct, frozen=True):
+class _Returns[R](msgspec.Struct, frozen=True):
+    """Tells type checkers the type of an operation's result. See `_transaction_types`."""
+
+    if TYPE_CHECKING:
+
+        def _get_result_type(self) -> R: ...
+
+
+class Put(_Returns[Written], frozen=True):
     """Write a value, as `Client.put` does. `idempotency_key` is not created for you."""
 
     key: str
@@ -56,13 +64,13 @@ class Put(msgspec.Struct, frozen=True):
     expires_at: datetime | None = None
 
 
-class Get(msgspec.Struct, frozen=True):
+class Get(_Returns[Value | None], frozen=True):
     """Read a value, as `Client.get` does."""
 
     key: str
 
 
-class Delete(msgspec.Struct, frozen=True):
+class Delete(_Returns[Written], frozen=True):
     """Delete a key, as `Client.delete` does. `idempotency_key` is not created for you."""
 
     key: str
@@ -70,7 +78,7 @@ class Delete(msgspec.Struct, frozen=True):
     idempotency_key: str | None = None
 
 
-class Increment(msgspec.Struct, frozen=True):
+class Increment(_Returns[Value], frozen=True):
     """Add to a counter, as `Client.increment` does."""
 
     key: str
@@ -83,7 +91,7 @@ class Increment(msgspec.Struct, frozen=True):
     maximum: int | None = None
 
 
-class Merge(msgspec.Struct, frozen=True):
+class Merge(_Returns[Value], frozen=True):
     """Change members of a JSON value, as `Client.merge` does."""
 
     key: str
@@ -94,7 +102,7 @@ class Merge(msgspec.Struct, frozen=True):
     idempotency_key: str | None = None
 
 
-class Expire(msgspec.Struct, frozen=True):
+class Expire(_Returns[Value], frozen=True):
     """Set or remove the expiry of a key, as `Client.expire` does."""
 
     key: str
@@ -103,7 +111,7 @@ class Expire(msgspec.Struct, frozen=True):
     idempotency_key: str | None = None
 
 
-class Check(msgspec.Struct, frozen=True):
+class Check(_Returns[None], frozen=True):
     """A condition of a transaction. Pass exactly one of these.
 
     `if_match`: the key has this version, or exists at all ("*").

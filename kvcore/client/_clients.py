@@ -25,16 +25,19 @@ from typing import (
     overload,
 )
 
-from msgspec import UNSET
+from msgspec import UNSET, DecodeError
 from msgspec.structs import replace
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
 from kvcore.client._arguments import to_float, to_int, to_str
 from kvcore.client._connections import AsyncConnections, Connections
+from kvcore.client._decoding import decode_or_default
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._lock_state import LockState
 from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import AsyncMemoizeDecorator, Memo, MemoizeDecorator, Memoizer
+from kvcore.client._mirror_follower import MAX_AGE_S, MirrorOptions
+from kvcore.client._mirrors import AsyncMirror, Mirror
 from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
@@ -53,23 +56,31 @@ from kvcore.client._retry import (
     sync_method,
 )
 from kvcore.client._tracker import Tracker
-from kvcore.client._update import Updater, decode_or_default
+from kvcore.client._transaction_types import AsyncTransact, Transact
+from kvcore.client._update import Updater
 from kvcore.client._watch import OnRetry, Watch
 from kvcore.errors import RequestError, SettingsError, UnauthenticatedError
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.health import Alive
 from kvcore.wire.keys import ListedKey
+from kvcore.wire.kv import Value
+from kvcore.wire.records import decode_value
 
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
+_DEFAULT_MIRROR_BYTES: Final = 256 << 20
+_CLOSE_CHECK_S: Final = 0.1
+"""A pause is divided into parts of this length, so that `close` ends it. An event would not work with gevent."""
 _SHORT_FILL_TIMEOUT_S: Final = 0.9
 """A node with a queue reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
 _MAX_LOCK_WATCHES: Final = 50
 """The most locks that wait on the change feed. Each of them takes a connection, and is woken by every release."""
 _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
 """The base class of all contexts. gevent replaces `SSLContext`, so an older context is not an instance of it."""
+
+type OnChange[T] = Callable[[str, T | None, T | None], object]
 
 
 class _BaseClient[Pool: (Connections, AsyncConnections)]:
@@ -121,6 +132,7 @@ class _BaseClient[Pool: (Connections, AsyncConnections)]:
 
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
         self._owns_connections = True
+        self._mirror_closers: set[Callable[[], None]] = set()
         self._is_session = False
         self._sleep = sleep
         self._clock = clock
@@ -214,8 +226,41 @@ class _BaseClient[Pool: (Connections, AsyncConnections)]:
             clock=clock,
         )
 
-    def _read_page(self, watch: Watch) -> Steps[ChangePage]:
-        return watch.next_page() if self._near_cache is None else self._near_cache.track_page(watch.next_page())
+    def _read_page(self, watch: Watch) -> Steps[ChangePage | None]:
+        page = yield from watch.next_page(lambda: self._connections.is_closed)
+        if page and self._near_cache:
+            self._near_cache.record_changes(page.changes)
+        return page
+
+    def _build_mirror_options(
+        self, prefix: str, type_: Any, on_change: Any, stale_if_error_s: float | timedelta | None, max_bytes: int
+    ) -> MirrorOptions:
+        _check_type("on_change", on_change, Callable, "a function")
+        if type_ is not UNSET:
+            with suppress(DecodeError):
+                decode_value(b"", type_)  # an unsupported type raises TypeError now, and not for each key
+        max_bytes = to_int("max_bytes", max_bytes)
+        if max_bytes < 1:
+            raise SettingsError("max_bytes must be at least 1")
+
+        return MirrorOptions(
+            prefix=to_str("prefix", prefix),
+            type_=type_,
+            on_change=on_change,
+            max_age_s=max(MAX_AGE_S, _to_seconds("stale_if_error_s", stale_if_error_s or 0)),
+            max_bytes=max_bytes,
+            retrier=self._retrier,
+            retries=self._retries,
+            clock=self._clock,
+            record_changes=self._near_cache.record_changes if self._near_cache else None,
+        )
+
+    def _close_copies(self) -> None:
+        """Close the near cache and the mirrors."""
+        if self._near_cache:
+            self._near_cache.close()
+        for close in tuple(self._mirror_closers):
+            close()
 
     def _start_steps(self, steps: Steps[None]) -> None:
         """Run steps in the background, until they end or the client is closed."""
@@ -355,9 +400,8 @@ class Client(_BaseClient[Connections]):
     put_many = sync_method(Operations.put_many)
     delete_many = sync_method(Operations.delete_many)
     batch = sync_method(Operations.batch)
-    transaction = sync_method(Operations.transaction)
+    transaction = cast("Transact", sync_method(Operations.transaction))
     page = sync_method(Operations.page)
-    snapshot = sync_method(Operations.snapshot)
     _catch_up = sync_method(Operations._catch_up)  # noqa: SLF001 - only for `kvctl export`
     delete_prefix = sync_method(Operations.delete_prefix)
     changes = sync_method(Operations.changes)
@@ -492,6 +536,75 @@ class Client(_BaseClient[Connections]):
 
         return decorate
 
+    @overload
+    def snapshot(self, prefix: str = ...) -> dict[str, Value]: ...
+    @overload
+    def snapshot[T](self, prefix: str = ..., *, type: TypeForm[T]) -> dict[str, T]: ...
+    def snapshot(self, prefix: str = "", *, type: Any = UNSET) -> dict[str, Any]:  # noqa: A002 - as in msgspec
+        """Return the keys that begin with a prefix and their values, as they were at one moment during this call.
+
+        The result has all writes of a transaction or none, and is in the order of the keys' bytes. Writers do not wait.
+
+        `type`: as in `get_json`. Without it, each value is a `Value`.
+
+        Raises:
+            CursorExpiredError: the store has failed over or was restored meanwhile. Call this again.
+            UnavailableError: also if the store changes faster than this client can follow.
+            UnsupportedError: the store has no change feed.
+            msgspec.DecodeError: a value is not JSON, or does not match `type`.
+        """
+        return self._run_steps(self._operations.snapshot(prefix, type))
+
+    @overload
+    def mirror(
+        self,
+        prefix: str = ...,
+        *,
+        on_change: OnChange[Value] | None = ...,
+        stale_if_error_s: float | timedelta | None = ...,
+        max_bytes: int = ...,
+    ) -> Mirror[Value]: ...
+    @overload
+    def mirror[T](
+        self,
+        prefix: str = ...,
+        *,
+        type: TypeForm[T],
+        on_change: OnChange[T] | None = ...,
+        stale_if_error_s: float | timedelta | None = ...,
+        max_bytes: int = ...,
+    ) -> Mirror[T]: ...
+    def mirror(
+        self,
+        prefix: str = "",
+        *,
+        type: Any = UNSET,  # noqa: A002 - as in msgspec
+        on_change: Callable[[str, Any, Any], object] | None = None,
+        stale_if_error_s: float | timedelta | None = None,
+        max_bytes: int = _DEFAULT_MIRROR_BYTES,
+    ) -> Mirror[Any]:
+        """Return a live copy of the keys that begin with a prefix. Close it, or use it in a `with` block.
+
+        This reads a snapshot. The mirror then follows the change feed in the background, and recovers by itself after
+        an outage or a gap. A forked process starts to follow at its first read. An expired key leaves within 2 s, as
+        judged by the node's clock, and only while the copy is current.
+
+        `type`: as in `get_json`. Without it, each value is a `Value`. See `Mirror.errors` for values that do not match.
+        `on_change`: gets the key, the old value and the new value for each later change, with None for a key that does
+        not exist. It is not called for a renewal that keeps the value, nor for an invalid value. It runs in a thread of
+        its own, after the copy has changed. If it is slow, it gets several changes of a key as one. Its errors are
+        logged.
+        `stale_if_error_s`: reads work until the copy is this old, instead of 5 s.
+        `max_bytes`: the limit for all names and values, plus 400 bytes for each key. While the prefix is larger, reads
+        raise an error, and the mirror tries again once a minute.
+
+        Raises:
+            ResponseTooLargeError: the keys need more than `max_bytes`.
+            CursorExpiredError, UnavailableError, UnsupportedError: as for `snapshot`.
+        """
+        options = self._build_mirror_options(prefix, type, on_change, stale_if_error_s, max_bytes)
+        return Mirror(options, self._mirror_closers, self._run_steps, self._run_without_budgets)
+
     def keys(
         self,
         prefix: str = "",
@@ -527,7 +640,9 @@ class Client(_BaseClient[Connections]):
         wait_s: float = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> Iterator[Change]:
-        """Yield the changes of the keys that begin with a prefix, without end. Reconnect and resume when necessary.
+        """Yield the changes of the keys that begin with a prefix, until the client is closed.
+
+        The watch reconnects and resumes when necessary.
 
         `after`: a cursor, "now" (when the loop first reaches a node), or "beginning" to get all existing keys first.
         `wait_s`: how long one request waits for a change, from 1 to 60.
@@ -554,8 +669,8 @@ class Client(_BaseClient[Connections]):
         Save the `cursor` of a page after you have handled its `changes`. You have caught up when `more` is False.
         """
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
-        while True:
-            yield self._run_steps(self._read_page(watch))
+        while page := self._run_steps(self._read_page(watch)):
+            yield page
 
     def lock(self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
         """Return a lock on the key `name`, for one `with` block.
@@ -577,10 +692,12 @@ class Client(_BaseClient[Connections]):
         return Admin(AdminOperations(self._retrier, self._tracker), self._run_steps)
 
     def close(self) -> None:
-        """Close the connections, and empty the near cache. Entering the client opens it again."""
+        """Close the connections and the mirrors, end the watches, and empty the near cache.
+
+        Entering the client opens it again.
+        """
         if self._owns_connections:
-            if self._near_cache:
-                self._near_cache.close()
+            self._close_copies()
             self._connections.close()
 
     def __enter__(self) -> Self:
@@ -604,7 +721,13 @@ class Client(_BaseClient[Connections]):
             return self._connections.get().send(step)
         if isinstance(step, Wait):
             return concurrent.futures.wait([step.future], step.timeout_s)
-        return (self._sleep or time.sleep)(step)
+        return (self._sleep or self._pause)(step)
+
+    def _pause(self, pause_s: float) -> None:
+        while pause_s > _CLOSE_CHECK_S and not self._connections.is_closed:
+            time.sleep(_CLOSE_CHECK_S)
+            pause_s -= _CLOSE_CHECK_S
+        time.sleep(min(pause_s, _CLOSE_CHECK_S))
 
     def _run_steps[T](self, steps: Steps[T]) -> T:
         return self._run_without_budgets(self._limit(steps))
@@ -638,9 +761,8 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     put_many = async_method(Operations.put_many)
     delete_many = async_method(Operations.delete_many)
     batch = async_method(Operations.batch)
-    transaction = async_method(Operations.transaction)
+    transaction = cast("AsyncTransact", async_method(Operations.transaction))
     page = async_method(Operations.page)
-    snapshot = async_method(Operations.snapshot)
     delete_prefix = async_method(Operations.delete_prefix)
     changes = async_method(Operations.changes)
     deletions = async_method(Operations.deletions)
@@ -722,6 +844,49 @@ class AsyncClient(_BaseClient[AsyncConnections]):
 
         return decorate
 
+    @overload
+    async def snapshot(self, prefix: str = ...) -> dict[str, Value]: ...
+    @overload
+    async def snapshot[T](self, prefix: str = ..., *, type: TypeForm[T]) -> dict[str, T]: ...
+    async def snapshot(self, prefix: str = "", *, type: Any = UNSET) -> dict[str, Any]:  # noqa: A002 - as in msgspec
+        """Return the keys that begin with a prefix and their values, at one moment. See `Client.snapshot`."""
+        return await self._run_steps(self._operations.snapshot(prefix, type))
+
+    @overload
+    def mirror(
+        self,
+        prefix: str = ...,
+        *,
+        on_change: OnChange[Value] | None = ...,
+        stale_if_error_s: float | timedelta | None = ...,
+        max_bytes: int = ...,
+    ) -> AsyncMirror[Value]: ...
+    @overload
+    def mirror[T](
+        self,
+        prefix: str = ...,
+        *,
+        type: TypeForm[T],
+        on_change: OnChange[T] | None = ...,
+        stale_if_error_s: float | timedelta | None = ...,
+        max_bytes: int = ...,
+    ) -> AsyncMirror[T]: ...
+    def mirror(
+        self,
+        prefix: str = "",
+        *,
+        type: Any = UNSET,  # noqa: A002 - as in msgspec
+        on_change: Callable[[str, Any, Any], object] | None = None,
+        stale_if_error_s: float | timedelta | None = None,
+        max_bytes: int = _DEFAULT_MIRROR_BYTES,
+    ) -> AsyncMirror[Any]:
+        """Return a live copy of a prefix, which `async with` or `await` opens. See `Client.mirror`.
+
+        `on_change` runs in a task of its own. Make it async if it waits, because it must not block the event loop.
+        """
+        options = self._build_mirror_options(prefix, type, on_change, stale_if_error_s, max_bytes)
+        return AsyncMirror(options, self._mirror_closers, self._run_steps, self._run_without_budgets)
+
     async def keys(
         self,
         prefix: str = "",
@@ -754,7 +919,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         wait_s: float = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> AsyncIterator[Change]:
-        """Yield the changes of the keys that begin with a prefix, without end. See `Client.watch`."""
+        """Yield the changes of the keys that begin with a prefix. See `Client.watch`."""
         async for page in self.watch_pages(prefix, after=after, values=values, wait_s=wait_s, on_retry=on_retry):
             for change in page.changes:
                 yield change
@@ -768,10 +933,10 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         wait_s: float = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> AsyncIterator[ChangePage]:
-        """Yield pages of changes, without end. See `Client.watch_pages`."""
+        """Yield pages of changes. See `Client.watch_pages`."""
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
-        while True:
-            yield await self._run_steps(self._read_page(watch))
+        while page := await self._run_steps(self._read_page(watch)):
+            yield page
 
     def lock(
         self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None
@@ -785,10 +950,12 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         return AsyncAdmin(AdminOperations(self._retrier, self._tracker), self._run_steps)
 
     async def close(self) -> None:
-        """Close the connections, and empty the near cache. Entering the client opens it again."""
+        """Close the connections and the mirrors, end the watches, and empty the near cache.
+
+        Entering the client opens it again.
+        """
         if self._owns_connections:
-            if self._near_cache:
-                self._near_cache.close()
+            self._close_copies()
             await self._connections.close()
 
     async def __aenter__(self) -> Self:
@@ -809,8 +976,13 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         if isinstance(step, Wait):
             with suppress(TimeoutError):
                 await asyncio.wait_for(asyncio.wrap_future(step.future), step.timeout_s)
+        elif self._sleep:
+            await self._sleep(step)
         else:
-            await (self._sleep or asyncio.sleep)(step)
+            while step > _CLOSE_CHECK_S and not self._connections.is_closed:
+                await asyncio.sleep(_CLOSE_CHECK_S)
+                step -= _CLOSE_CHECK_S
+            await asyncio.sleep(min(step, _CLOSE_CHECK_S))
 
     def _run_steps[T](self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
         return self._run_without_budgets(self._limit(steps))

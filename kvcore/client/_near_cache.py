@@ -4,6 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final, Literal, Protocol
 
 import msgspec
@@ -28,7 +29,7 @@ from kvcore.client._near_memory import (
 from kvcore.client._outages import Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Retries, Steps, Wait, backoff_s
-from kvcore.client._watch import build_changes_call
+from kvcore.client._watch import NEW_CONNECTION, build_changes_call
 from kvcore.errors import (
     AccessError,
     ConditionFailedError,
@@ -56,6 +57,8 @@ _MAX_SILENCE_S: Final = 30.0
 """A follower that has not polled for this long is replaced. It may never have started, or its loop may be stopped."""
 _RECOVERY_S: Final = 60.0
 """Reads can fail while the feed works. Such an outage has ended when no stale value was served for this long."""
+_MAX_REFILLS: Final = 100
+"""The keys that a follower reads between two polls. The polls must go on, or the other entries would give no hits."""
 _MAX_VERSION_DIGITS: Final = 48
 
 _logger: Final = logging.getLogger("kvcore.client")
@@ -113,7 +116,7 @@ class NearCache:
         # Leave out a prefix that a shorter prefix covers, so that each key belongs to one feed.
         self.prefixes = tuple(sorted(name for name in names if not name.startswith(tuple(names - {name}))))
         # A forked process lacks the follower, and may have inherited a lock that is held. So it starts empty.
-        self._memory = PerProcess(lambda: NearMemory(self.prefixes, max_bytes, clock))
+        self._memory = PerProcess(lambda: NearMemory(self.prefixes, max_bytes, clock, refills=stale_if_error_s > 0))
 
         self._operations = operations
         self._fills = fills
@@ -295,7 +298,7 @@ class NearCache:
         for feed in set(map(memory.get_feed, keys)):
             memory.invalidate_prefix(feed.prefix)
 
-    def _find_or_fill(self, memory: NearMemory, keys: Sequence[str]) -> Steps[_Values]:
+    def _find_or_fill(self, memory: NearMemory, keys: Sequence[str], *, counts_misses: bool = True) -> Steps[_Values]:
         """Return keys from memory, or from a fill, which another caller may have started. Leave out keys that fail.
 
         A fill never reads the node's cache. That cache may have a stale value, or a queued write that the store will
@@ -309,7 +312,7 @@ class NearCache:
         try:
             with memory.lock:  # so that no fill ends between the lookup and `begin_fills`
                 values = {key: entry.value for key in keys if (entry := memory.find(key))}
-                memory.misses += len(keys) - len(values)
+                memory.misses += len(keys) - len(values) if counts_misses else 0
                 fills_by_key = memory.begin_fills((key for key in keys if key not in values), own_fill)
             stored = yield from self._read_store(list(own_fill.last_seen))
         finally:
@@ -505,7 +508,8 @@ class NearCache:
             try:
                 page = yield from self._poll(memory, feed, follower, wait_s, reconnect=failures > 0)
                 failures = 0
-                wait_s = 0 if page.more else _POLL_WAIT_S
+                has_more_keys = not page.more and (yield from self._refill(memory, feed))
+                wait_s = 0 if page.more or has_more_keys else _POLL_WAIT_S
             except UnavailableError as error:
                 failures += 1
                 wait_s = 0
@@ -520,6 +524,20 @@ class NearCache:
                 follower.first_poll.set_result(None)
             if pause_s:
                 yield pause_s
+
+    def _refill(self, memory: NearMemory, feed: PrefixFeed) -> Steps[bool]:
+        """Read some of the keys that have lost their entries. Return True if that has worked, and more keys wait."""
+        with memory.lock:
+            keys = list(islice(feed.outdated_keys, _MAX_REFILLS))
+            feed.outdated_keys.difference_update(keys)
+        if not keys:
+            return False
+
+        values = yield from self._find_or_fill(memory, keys, counts_misses=False)
+        with memory.lock:
+            # A key that cannot be read is tried again after the next poll, but must not hold up the others.
+            feed.outdated_keys.update(key for key in keys if key not in values and key not in memory.entries)
+            return len(values) == len(keys) == _MAX_REFILLS
 
     def _is_inherited(self, memory: NearMemory) -> bool:
         """Return True in a forked process, which inherits the greenlets of its parent's followers."""
@@ -554,8 +572,8 @@ class NearCache:
         feed.polled_at = sent_at
 
         call = build_changes_call(feed.prefix, cursor, values=False, wait_s=wait_s)
-        # A new connection can lead to another node. A poll never waits behind the other calls of the client.
-        headers = {"Cache-Control": "no-cache"} | ({"Connection": "close"} if reconnect else {})
+        # A poll never waits behind the other calls of the client.
+        headers = {"Cache-Control": "no-cache", **(NEW_CONNECTION if reconnect else {})}
         attempt = Attempt(replace(call, headers=headers, is_long_poll=True), _POLL.try_timeout_s, _POLL.deadline_s)
         response = yield attempt
         page = call.parse(response)

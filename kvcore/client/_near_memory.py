@@ -10,7 +10,8 @@ because the feed then reports every later write. Three rules keep an outdated en
 * If the feed has a gap, its entries give no more hits, and all its fills are cancelled.
 
 With `stale_if_error_s`, any entry may be served as stale while kvcore is unavailable. Entries that give no hits are
-then worth keeping: those from before a gap, and those from the node's cache.
+then worth keeping: those from before a gap, and those from the node's cache. And a key whose entry a change has dropped
+is read again at once, so that it has a last known value.
 """
 
 import sys
@@ -101,6 +102,7 @@ class PrefixFeed:
         self.follower: NearFollower | None = None
         self.polled_at = self.read_at = clock()
         self.confirmation = Confirmation()
+        self.outdated_keys: set[str] = set()  # only with `stale_if_error_s`
         self.is_in_outage = False
         self.served_stale_at = _NEVER
         self._clock = clock
@@ -144,13 +146,16 @@ def get_expiry_unix_s(value: Value | None) -> float:
 class NearMemory:
     """The near cache of one process. Any thread may call the methods. `find` takes no lock, so that hits are fast."""
 
-    def __init__(self, prefixes: Sequence[str], max_bytes: int, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, prefixes: Sequence[str], max_bytes: int, clock: Callable[[], float], *, refills: bool = False
+    ) -> None:
         self.feeds = [PrefixFeed(prefix, clock) for prefix in prefixes]
         self.entries: OrderedDict[str, NearEntry] = OrderedDict()
         self.hits = self.misses = self.stale_hits = self.size_bytes = 0
         self.unversioned_changes = 0
         self.lock = threading.RLock()  # reentrant, because a signal handler or a finalizer may use the client too
         self._max_bytes = max_bytes
+        self._refills = refills
         self._clock = clock
         self._fills: dict[str, Fill] = {}
         self._last_seen: OrderedDict[str, LastSeen] = OrderedDict()
@@ -240,6 +245,7 @@ class NearMemory:
     def _keep(self, key: str, value: Value | None, confirmation: Confirmation, hits_until_unix_s: float) -> None:
         """Add or replace an entry, and evict others until it fits."""
         self._drop(key)
+        self.get_feed(key).outdated_keys.discard(key)
 
         size_bytes = _measure(key) + (len(value.data) if value else 0)
         if size_bytes > self._max_bytes:
@@ -262,6 +268,10 @@ class NearMemory:
     def invalidate(self, key: str) -> None:
         """Drop the entry of a key, and cancel its fill."""
         with self.lock:
+            if self._refills and (key in self.entries or key in self._fills):
+                outdated_keys = self.get_feed(key).outdated_keys
+                if len(outdated_keys) < self._max_bytes // _OVERHEAD_BYTES:  # more entries would not fit
+                    outdated_keys.add(key)
             self._fills.pop(key, None)
             self._drop(key)
 
@@ -393,6 +403,7 @@ class NearMemory:
         with self.lock:
             self.detach(feed)
             self.invalidate_prefix(feed.prefix)
+            feed.outdated_keys.clear()
 
     def detach(self, feed: PrefixFeed) -> None:
         """Do the same as `reset`, but keep the entries for stale reads. Later polls do not confirm them."""

@@ -43,9 +43,9 @@ _NODE_BYTES_PER_S: Final = 2 << 20
 class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How often a client sends a request, and how long it waits.
 
-    `tries` is the maximum number of attempts. Each may take `try_timeout_s` without receiving anything, and all of
-    them, with the pauses between them, `deadline_s`. An attempt with a body above 4 MiB gets one more second for each
-    2 MiB, within that deadline.
+    `tries` is the maximum number of attempts. With None, the client tries until the deadline. Each attempt may take
+    `try_timeout_s` without receiving anything, and all of them, with the pauses between them, `deadline_s`. An attempt
+    with a body above 4 MiB gets one more second for each 2 MiB, within that deadline.
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
     random by up to half. If the node sends `Retry-After`, that time is added. No pause exceeds `max_delay_s`.
@@ -54,7 +54,7 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     have been applied. Later, the store could have forgotten that attempt.
     """
 
-    tries: int = 4
+    tries: int | None = 4
     deadline_s: float = 30.0
     try_timeout_s: float = 10.0
     initial_delay_s: float = 0.1
@@ -63,9 +63,11 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def __post_init__(self) -> None:
         for name, number in msgspec.structs.asdict(self).items():
             convert = to_int if name == "tries" else to_float
-            msgspec.structs.force_setattr(self, name, convert(name, number))
+            if name != "tries" or number is not None:
+                msgspec.structs.force_setattr(self, name, convert(name, number))
 
-        if self.tries < 1 or min(self.deadline_s, self.try_timeout_s, self.initial_delay_s, self.max_delay_s) <= 0:
+        times_s = (self.deadline_s, self.try_timeout_s, self.initial_delay_s, self.max_delay_s)
+        if (self.tries is not None and self.tries < 1) or min(times_s) <= 0:
             raise SettingsError("tries must be at least 1, and every time must be greater than 0")
 
 
@@ -257,7 +259,7 @@ class RetryState:
         self._failures += 1
         delay_s = backoff_s(self._retries, self._failures, error.retry_after_s)
         must_give_up = (
-            self._failures >= self._retries.tries
+            self._failures >= (self._retries.tries or math.inf)
             or self._call.no_retry
             or (self.may_have_applied and not self._call.idempotent)
             or isinstance(error, VersionNotReachedError)  # the node has already waited

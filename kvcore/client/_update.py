@@ -20,11 +20,12 @@ from msgspec.structs import replace
 
 from kvcore.client._arguments import encode_value, to_key, to_whole_seconds
 from kvcore.client._batch_operations import Get
+from kvcore.client._decoding import choose_type, decode_or_default
 from kvcore.client._members import apply_changes
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
-from kvcore.client._state import DECLARABLE_TYPES, PLAIN_TYPES, find_difference, is_table
+from kvcore.client._state import find_difference, is_table
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
 from kvcore.model import JSON
@@ -34,28 +35,6 @@ from kvcore.wire.records import decode_value, get_fields, is_model_class
 _MIN_ROUND_S: Final = 0.002
 _MAX_PAUSE_ROUNDS: Final = 16
 """The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""
-
-
-def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -> Any:
-    """Return the result of `Client.get_json`."""
-    if value is None:
-        return default
-
-    try:
-        return decode_value(value.data, _choose_type(type_, default))
-    except msgspec.ValidationError as error:
-        raise msgspec.ValidationError(f"the value of {key!r} does not match the type: {error}") from error.__cause__
-    except msgspec.DecodeError, UnicodeDecodeError:
-        raise msgspec.DecodeError(f"the value of {key!r} is {value.media_type}, not JSON: read it with `get`") from None
-
-
-def _choose_type(type_: Any, default: object) -> Any:
-    """With `default=Cart()` and no type, the caller expects a `Cart` from an existing key too, not a dict."""
-    if type_ is not Any or type(default) in PLAIN_TYPES:
-        return type_
-
-    implies_type = isinstance(default, DECLARABLE_TYPES) or get_fields(default) is not None
-    return type(default) if implies_type else Any
 
 
 class Updater:
@@ -83,7 +62,7 @@ class Updater:
         if inspect.iscoroutinefunction(function):
             raise TypeError("the function of an update must not be async: await what it needs before the update")
 
-        type_ = _choose_type(type_, default)
+        type_ = choose_type(type_, default)
         if is_table(type_) and not is_model_class(type_):
             raise RequestError(f"SQLAlchemy maps {type_.__name__}. Use a dataclass or model without a table instead")
 

@@ -15,9 +15,10 @@ import io
 import os
 import socket
 import ssl
+import threading
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from http.client import HTTPConnection as StandardConnection
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +50,7 @@ if not TYPE_CHECKING:
     HTTPSConnection = getattr(HTTPSConnection, "_baseclass", HTTPSConnection)
 
 _NETWORK_ERRORS: Final = (OSError, HTTPError, http.client.HTTPException)
+_NO_CONTEXT: Final = nullcontext()
 _METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
 
 
@@ -60,6 +62,8 @@ class Urllib3Transport:
         self._prefix = endpoint.url if endpoint.is_forwarded else endpoint.base.path
         self._headers = {"Host": endpoint.base.host_header(), **endpoint.headers}
         self._idle: list[_Connection] = []
+        self._polling: set[Any] = set()  # the sockets of the long polls
+        self._polling_lock = threading.RLock()
         self._is_closed = False
         weakref.finalize(self, _close_all, self._idle)
 
@@ -82,8 +86,9 @@ class Urllib3Transport:
                 sock.settimeout(wait_s)
 
         try:
-            self._send_request(connection, call, limit_next_wait)
-            response = self._read_response(connection, limit_next_wait)
+            with self._end_on_close(sock) if call.is_long_poll else _NO_CONTEXT:
+                self._send_request(connection, call, limit_next_wait)
+                response = self._read_response(connection, limit_next_wait)
         except BaseException as error:  # also an interrupt; raised again
             if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
                 reset_connection(sock.fileno())
@@ -99,9 +104,24 @@ class Urllib3Transport:
         return response
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when their requests end."""
+        """Close the idle connections and end the long polls now. Close the others when their requests end."""
         self._is_closed = True
         _close_all(self._idle)
+        with self._polling_lock:
+            for sock in tuple(self._polling):
+                reset_connection(sock.fileno())
+
+    @contextmanager
+    def _end_on_close(self, sock: Any) -> Iterator[None]:
+        """Let `close` end a request from another thread."""
+        self._polling.add(sock)
+        try:
+            if self._is_closed:
+                raise ConnectionError("the client is closed")
+            yield
+        finally:
+            with self._polling_lock:  # so that `close` never uses the number of a socket that was closed meanwhile
+                self._polling.discard(sock)
 
     def _send_request(self, connection: _Connection, call: Call[object], limit_next_wait: Callable[[], None]) -> None:
         """Write a request. `limit_next_wait` sets the timeout of the socket, or raises TimeoutError at the deadline."""

@@ -1,7 +1,8 @@
 """Reading the change feed with long polling, without I/O."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import count
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
 
 OnRetry = Callable[[UnavailableError], object]
+NEW_CONNECTION: Final = frozendict({"Connection": "close"})
+"""The headers for a poll after a failure, because a new connection can lead to another node."""
 
 
 def build_changes_call(
@@ -54,26 +57,30 @@ class Watch:
         self._wait_s = wait_s
         self._on_retry = on_retry
 
+        self._has_begun = False  # a watch of a client that is already closed must raise, or a loop around it would spin
         self._has_url_worked = False
         # The first request does not wait, so that it quickly turns "now" into a cursor. If a long poll for "now"
         # failed, its retry would start at a later "now", and miss the changes in between.
         self._caught_up = False
 
-    def next_page(self) -> Steps[ChangePage]:
-        """Return the next page, however long the nodes are unavailable."""
+    def next_page(self, is_closed: Callable[[], bool]) -> Steps[ChangePage | None]:
+        """Return the next page, however long the nodes are unavailable. Return None if the client was closed."""
         failures = count(1)
-        headers: dict[str, str] = {}
-        while True:
+        headers: Mapping[str, str] = {}
+        while not (self._has_begun and is_closed()):
+            self._has_begun = True
             wait_s = self._wait_s if self._caught_up else 0
             call = build_changes_call(self._prefix, self._after, values=self._values, wait_s=wait_s)
 
             try:
                 timeout_s = min(self._retries.try_timeout_s + wait_s, MAX_ATTEMPT_S)
-                response = yield Attempt(replace(call, headers=headers), timeout_s)
+                response = yield Attempt(replace(call, headers=headers, is_long_poll=True), timeout_s)
                 page = self._parse(call, response)
             except UnavailableError as error:
+                if is_closed():
+                    break
                 self._caught_up = False
-                headers = {"Connection": "close"}  # a new connection can lead to another node
+                headers = NEW_CONNECTION
                 if self._on_retry:
                     self._on_retry(error.with_outcome("not-applied"))
                 yield backoff_s(self._retries, next(failures), error.retry_after_s)
@@ -82,6 +89,7 @@ class Watch:
                 self._caught_up = not page.more
                 self._has_url_worked = True
                 return page
+        return None
 
     def _parse(self, call: Call[ChangePage], response: ReceivedResponse) -> ChangePage:
         try:

@@ -253,7 +253,7 @@ def _describe_class(name: str, class_: Any) -> Iterator[str]:
     constructor = next(filter(inspect.isfunction, (class_.__init__, class_.__new__)), None)
     if issubclass(class_, msgspec.Struct):
         yield _format_signature(name, class_, get_type_hints(class_))
-    elif constructor and name not in ("Admin", "Lock", "Memoized"):  # only a client creates these
+    elif constructor and name not in ("Admin", "Lock", "Memoized", "Mirror"):  # only a client creates these
         yield _format_signature(name, constructor)
     yield from _format_docstring(class_)
     if class_.__name__ != name:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from uuid import uuid4
 
 import gevent  # type: ignore[import-untyped]  # it has no types
+import gevent.queue
 from gevent import monkey
 
 if TYPE_CHECKING:
@@ -44,6 +45,22 @@ def check_greenlets(client: Client) -> None:
     assert sorted(call.get().json() for call in calls) == list(range(1, 21))
 
 
+def check_mirror(client: Client) -> None:
+    """Check that a mirror follows in a greenlet, and that a child does not disturb the greenlet of its parent."""
+    changes = gevent.queue.Queue()
+    with client.mirror(key := uuid4().hex, type=int, on_change=lambda *change: changes.put(change)) as mirror:
+        gevent.sleep(0.2)  # the follower now waits in a poll
+        if not (pid := os.fork()):
+            gevent.get_hub().exception_stream = None  # `threading` complains about each inherited thread that ends
+            client.put(key, 1)
+            with gevent.Timeout(10):
+                while mirror.get(key) != 1:
+                    gevent.sleep(0.01)
+            os._exit(changes.get(timeout=10) != (key, None, 1))
+        assert os.waitpid(pid, 0)[1] == 0
+        assert changes.get(timeout=10) == (key, None, 1)
+
+
 def check_lock(client: Client) -> None:
     """Check that a child does not renew the lock of its parent, although it inherits the greenlet that does."""
     with client.lock(name := uuid4().hex, ttl_s=1) as lock:
@@ -73,6 +90,7 @@ def main(url: str, ca_file: str, order: str) -> None:
     for client in clients:
         check_greenlets(client)
     if order == "first":
+        check_mirror(clients[0])
         check_lock(clients[0])
 
 

@@ -84,14 +84,13 @@ class Recipes:
                 stopping.set()
                 assert stopped.wait(60)
 
-    def config(self, client: Client) -> Read:
-        applied: list[dict[str, str]] = [{}]
-        start(load_recipe("Reload configuration")["follow_config"], client, PREFIX, applied.append)
-        return lambda: dict(applied[-1])
-
-    def mirror(self, client: Client) -> Read:
-        start(load_recipe("Copy into another kvcore")["mirror"], client, self.target, PREFIX, "cursors/recipe")
+    def replicate(self, client: Client) -> Read:
+        start(load_recipe("Copy into another kvcore")["replicate"], client, self.target, PREFIX, "cursors/recipe")
         return lambda: {item.key[-1]: item.value.json() for item in self.target.keys(PREFIX, values=True) if item.value}
+
+    def config(self, client: Client) -> Read:
+        config = load_recipe("Reload configuration")["open_config"](client, PREFIX)
+        return lambda: {key.removeprefix(PREFIX): value for key, value in config.items()}
 
 
 def expect(read: Read, **expected: str) -> None:
@@ -105,7 +104,7 @@ def expect(read: Read, **expected: str) -> None:
     wait_until(matches, timeout_s=30, what=str(expected))
 
 
-@pytest.mark.parametrize("name", ["config", "mirror"])
+@pytest.mark.parametrize("name", ["config", "replicate"])
 def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: Path) -> None:
     """It is right after writes, deletes, expiry, its own restart, a crash of the node, and a restored backup."""
     path, backup = tmp_path / "kvcore.db", tmp_path / "backup.db"
@@ -141,6 +140,35 @@ def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: 
             assert kvctl("sqlite", "restore", backup, "--path", path).exit_code == 0
             with running_node(settings) as recipes.node:
                 expect(read, a="old", b="old", c="old")
+
+
+def test_the_configuration_gives_an_address(embedded: NodeProcess) -> None:
+    """A missing setting has its default."""
+    recipe = load_recipe("Reload configuration")
+    with Client(embedded.url) as client:
+        client.put("config/host", "db")
+        assert recipe["get_database"](recipe["open_config"](client)) == "db:5432"
+
+
+def test_a_device_joins_moves_and_leaves(embedded: NodeProcess, capsys: pytest.CaptureFixture[str]) -> None:
+    """A beat from the same address is not reported."""
+    recipe = load_recipe("See which devices are online")
+    lines: list[str] = []
+
+    def wait_for_lines(count: int) -> None:
+        def has_them() -> bool:
+            lines.extend(capsys.readouterr().out.split())
+            return len(lines) >= 3 * count
+
+        wait_until(has_them, timeout_s=20, what="the report")
+
+    with Client(embedded.url) as client, recipe["open_fleet"](client) as fleet:
+        for address, count in (("a", 1), ("a", 1), ("b", 2)):
+            recipe["beat"](client, "7", address)
+            wait_for_lines(count)
+        assert len(fleet) == 1
+        wait_for_lines(3)
+        assert (lines[2::3], len(fleet)) == (["joined", "moved", "left"], 0)
 
 
 def read_values(client: Client, prefix: str) -> dict[str, Any]:

@@ -105,18 +105,22 @@ def test_a_key_that_expires_after_it_was_listed_is_left_out(embedded: NodeProces
         assert read(url, f"{key}/") == [(f"{key}/b", 2)]
 
 
-def test_a_wrong_clock_drops_no_key(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client's clock is a day ahead of the node's."""
+def test_a_key_that_expires_while_the_last_page_is_on_its_way_stays(
+    embedded: NodeProcess, key: str, read: Read
+) -> None:
+    """It existed at the moment of that page, and may have been renewed since."""
 
-    class Tomorrow(datetime):
-        @classmethod
-        def now(cls, tz: object = None) -> datetime:
-            return datetime.now(UTC) + timedelta(days=1)
+    def delay(request: httpx.Request, forward: Forward) -> httpx.Response:
+        if request.url.params.get("after", "now") == "now":
+            return forward()
 
-    monkeypatch.setattr("kvcore.client._snapshot.datetime", Tomorrow)
-    with Client(embedded.url) as client:
-        client.put(key, 1, ttl_s=3600)
-        assert client.snapshot(key) == client.get_many([key]) != {}
+        client.put(f"{key}/a", 1, ttl_s=1)
+        response = forward()
+        wait_until(lambda: client.get(f"{key}/a") is None, timeout_s=10, what="the expiry")
+        return httpx.Response(200, content=response.content)
+
+    with Client(embedded.url) as client, intercepting_proxy(embedded.url, delay) as url:
+        assert read(url, f"{key}/") == [(f"{key}/a", 1)]
 
 
 async def test_the_async_client_has_snapshots(embedded: NodeProcess, key: str) -> None:

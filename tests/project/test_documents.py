@@ -88,6 +88,7 @@ def test_the_reference_describes_each_result(name: str) -> None:
     foreign = {
         *typing.__all__,
         "None",
+        "Exception",
         "Raw",
         "UnsetType",
         "SSLContext",

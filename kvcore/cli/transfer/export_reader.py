@@ -16,7 +16,7 @@ from kvcore.cli._output import print_message
 from kvcore.cli.transfer.changed_keys import ChangedKey, ChangedKeys
 from kvcore.cli.transfer.entries import encode_line
 from kvcore.cli.transfer.store_address import StoreAddress
-from kvcore.client import Change, Client, ListedKey, Page, Value
+from kvcore.client import Change, ChangePage, Client, ListedKey, Page, Value
 from kvcore.client._snapshot import Moment
 from kvcore.errors import CursorExpiredError, KeyTooLongError, UnavailableError, UnreadableValueError
 
@@ -178,11 +178,11 @@ class ExportReader:
         self._progress.first_expiry = first_expiry
         return lines
 
-    def _add_changes(self, changes: Sequence[Change]) -> bool:
+    def _add_changes(self, page: ChangePage) -> bool:
         """Keep the changed keys. Return False if a value had to be read again, and has changed once more meanwhile."""
         keys = []
         is_exact = True
-        for change in changes:
+        for change in page.changes:
             try:
                 value = None if change.deleted else self._read_value(change)
             except (UnreadableValueError, KeyTooLongError) as error:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import UserString
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvcore.client._arguments import build_query, to_int, to_key, to_str
@@ -24,16 +25,17 @@ from kvcore.client._batch_operations import (
     parse_results,
 )
 from kvcore.client._batches import BatchSender
+from kvcore.client._decoding import decode_or_default
 from kvcore.client._operations.one_key import MAX_WAIT_S, OneKeyOperations
 from kvcore.client._operations.writes import build_write, resolve_idempotency_key
 from kvcore.client._pages import parse_key_page
 from kvcore.client._responses import ReceivedResponse, json_parser
 from kvcore.client._retry import Call, Steps
-from kvcore.client._snapshot import ApplyChanges, Moment, catch_up
+from kvcore.client._snapshot import ApplyPage, Moment, catch_up
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import HistoryFullError, KvcoreError, ValueGoneError, copy_error, unwrap
 from kvcore.model import Ack
-from kvcore.wire.changes import MAX_CHANGES, NOW, Change, ChangePage
+from kvcore.wire.changes import NOW, ChangePage
 from kvcore.wire.idempotency import generate_idempotency_key
 from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage
 from kvcore.wire.kv import Value
@@ -114,7 +116,8 @@ class ManyKeysOperations(OneKeyOperations):
     ) -> Steps[list[Written | Value | None]]:
         """Run up to 1,000 operations in one request, all or none. Return the result of each, in the same order.
 
-        The operations run in order on one snapshot of the store, and see the writes before them.
+        The operations run in order on one snapshot of the store, and see the writes before them. If you pass up to six
+        operations as a tuple, type checkers know the type of each result.
 
         `idempotency_key` covers the whole transaction, so the operations must not have their own. True creates one if
         the transaction writes, and False sends none. Pass your own to repeat the transaction in another call.
@@ -180,16 +183,8 @@ class ManyKeysOperations(OneKeyOperations):
         steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=parse_key_page))
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
-    def snapshot(self, prefix: str = "") -> Steps[dict[str, Value]]:
-        """Return the keys that begin with a prefix and their values, as they were at one moment during this call.
-
-        The result has all writes of a transaction or none, and is in the order of the keys' bytes. Writers do not wait.
-
-        Raises:
-            CursorExpiredError: the store has failed over or was restored meanwhile. Call this again.
-            UnavailableError: also if the store changes faster than this client can follow.
-            UnsupportedError: the store has no change feed.
-        """
+    def snapshot(self, prefix: str, type_: Any) -> Steps[dict[str, Any]]:
+        """See `Client.snapshot`."""
         started_at = time.monotonic()
         start = yield from self.changes(prefix)
 
@@ -202,20 +197,20 @@ class ManyKeysOperations(OneKeyOperations):
             if cursor is None:
                 break
 
-        def apply(changes: Sequence[Change]) -> bool:
-            values.update((change.key, change.value) for change in changes)
+        def apply(page: ChangePage) -> bool:
+            values.update((change.key, change.value) for change in page.changes)
             if self._near_cache is not None:
-                self._near_cache.record_changes(changes)
+                self._near_cache.record_changes(page.changes)
             return True
 
         moment = yield from self._catch_up(prefix, start.cursor, apply, time.monotonic() - started_at)
         return {
-            key: value
+            key: value if type_ is UNSET else decode_or_default(key, value, type_, None)
             for key in sorted(values)
             if (value := values[key]) is not None and not moment.has_expired(value.expires_at)
         }
 
-    def _catch_up(self, prefix: str, cursor: str, apply: ApplyChanges, behind_s: float) -> Steps[Moment]:
+    def _catch_up(self, prefix: str, cursor: str, apply: ApplyPage, behind_s: float) -> Steps[Moment]:
         """See `catch_up`. `kvctl export` calls this too, because it keeps its copy in files."""
         return catch_up(self._retrier, prefix, cursor, apply, behind_s)
 
@@ -273,12 +268,13 @@ class ManyKeysOperations(OneKeyOperations):
                 return result
 
     def changes(
-        self, prefix: str = "", *, after: str = NOW, values: bool = False, wait_s: float = 0, limit: int = MAX_CHANGES
+        self, prefix: str = "", *, after: str = NOW, values: bool = False, wait_s: float = 0, limit: int | None = None
     ) -> Steps[ChangePage]:
         """Return one page of the changes of the keys that begin with a prefix.
 
         `after`: the `cursor` of a page or a change, "now", or "beginning" to get all existing keys first.
         `wait_s`: wait up to this long (at most 60) for a change. This time is added to the limits of `Retries`.
+        `limit`: the most changes on the page. The default is the maximum, 10,000.
 
         Raises:
             CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".

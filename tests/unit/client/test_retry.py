@@ -296,3 +296,15 @@ def test_an_attempt_with_a_large_body_gets_more_time(node: FakeNode, connect: Co
     with pytest.raises(RequestError):
         connect(retries=Retries(try_timeout_s=5)).put("key", bytes(8 << 20))
     assert node.last_request.extensions["timeout"]["read"] == pytest.approx(9, abs=1)
+
+
+def test_without_a_number_of_tries_a_call_is_retried_until_its_deadline(
+    connect: Any, node: FakeNode, clock: Any
+) -> None:
+    """By default, it gives up within a second if the connection is refused."""
+    node.respond_with(*[httpx.ConnectError("")] * 100)
+    for retries, (min_s, max_s) in ((None, (0, 0.7)), (Retries(tries=None, deadline_s=60), (55, 60))):
+        clock.slept_s.clear()
+        with pytest.raises(UnavailableError):
+            connect(retries=retries).get("k")
+        assert min_s < clock() <= max_s

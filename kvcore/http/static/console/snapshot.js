@@ -8,7 +8,6 @@
  */
 
 import { Problem } from "./api.js";
-import { nodeNow } from "./clock.js";
 import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry } from "./entries.js";
 import { MAX_PAGE_KEYS, readKeyPage, readPage, withRetries } from "./folders.js";
 import { findRawMembers } from "./json.js";
@@ -96,7 +95,7 @@ export class Snapshot {
     const deadline = performance.now() + CATCH_UP_MS;
     while (this.#cursor !== null) {
       const page = await this.#readChanges({ after: this.#cursor, values: "true" });
-      this.#momentMs = nodeNow();
+      this.#momentMs = page.time ? Date.parse(page.time) : -Infinity;
       this.#cursor = page.cursor;
 
       const { lines, isExact } = await this.#encodePage(page);
@@ -125,7 +124,7 @@ export class Snapshot {
       if (!(error instanceof Problem) || error.type !== "/problems/cursor-expired") throw error;
       throw new Problem({
         title: "No snapshot",
-        detail: "The store has failed over or was restored, or has changed by more than its log keeps. Export again.",
+        detail: "The store has failed over or was restored, or has changed faster than the export can follow. Export again.",
       });
     }
   }
