@@ -93,9 +93,10 @@ def watch(
         except BrokenPipeError:
             _exit()
         except CursorExpiredError as error:
-            cause = str(error).partition(": start again")[0]
             hint = f"Delete {cursor_file} and start" if cursor_file else "Start"
-            raise CursorExpiredError(f"the cursor has expired: {cause}. {hint} again with --after beginning") from None
+            raise CursorExpiredError(
+                f"the cursor has expired. {hint} again with --after beginning\nThe node says: {error}"
+            ) from None
 
 
 class _SavedCursor:

@@ -72,7 +72,6 @@ DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
 _DEFAULT_MIRROR_BYTES: Final = 256 << 20
 _CLOSE_CHECK_S: Final = 0.1
-"""A pause is divided into parts of this length, so that `close` ends it. An event would not work with gevent."""
 _SHORT_FILL_TIMEOUT_S: Final = 0.9
 """A node with a queue reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
 _MAX_LOCK_WATCHES: Final = 50
@@ -254,6 +253,16 @@ class _BaseClient[Pool: (Connections, AsyncConnections)]:
             clock=self._clock,
             record_changes=self._near_cache.record_changes if self._near_cache else None,
         )
+
+    def _divide_pause(self, pause_s: float) -> Iterator[float]:
+        """Yield the parts of a pause, until it is over or the client is closed. An event would not work with gevent."""
+        end_at = time.monotonic() + pause_s
+        while True:
+            yield min(pause_s, _CLOSE_CHECK_S)
+            # A busy event loop makes each part longer, and an application's test may have frozen the clock.
+            pause_s = min(pause_s - _CLOSE_CHECK_S, end_at - time.monotonic())
+            if pause_s <= 0 or self._connections.is_closed:
+                return
 
     def _close_copies(self) -> None:
         """Close the near cache and the mirrors."""
@@ -721,13 +730,12 @@ class Client(_BaseClient[Connections]):
             return self._connections.get().send(step)
         if isinstance(step, Wait):
             return concurrent.futures.wait([step.future], step.timeout_s)
-        return (self._sleep or self._pause)(step)
+        if self._sleep:
+            return self._sleep(step)
 
-    def _pause(self, pause_s: float) -> None:
-        while pause_s > _CLOSE_CHECK_S and not self._connections.is_closed:
-            time.sleep(_CLOSE_CHECK_S)
-            pause_s -= _CLOSE_CHECK_S
-        time.sleep(min(pause_s, _CLOSE_CHECK_S))
+        for part_s in self._divide_pause(step):
+            time.sleep(part_s)
+        return None
 
     def _run_steps[T](self, steps: Steps[T]) -> T:
         return self._run_without_budgets(self._limit(steps))
@@ -979,10 +987,8 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         elif self._sleep:
             await self._sleep(step)
         else:
-            while step > _CLOSE_CHECK_S and not self._connections.is_closed:
-                await asyncio.sleep(_CLOSE_CHECK_S)
-                step -= _CLOSE_CHECK_S
-            await asyncio.sleep(min(step, _CLOSE_CHECK_S))
+            for part_s in self._divide_pause(step):
+                await asyncio.sleep(part_s)
 
     def _run_steps[T](self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
         return self._run_without_budgets(self._limit(steps))

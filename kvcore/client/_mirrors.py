@@ -38,6 +38,7 @@ class _BaseMirror[T](Mapping[str, T]):
         self._follower = Follower(options)
         self._start_lock = PerProcess(threading.RLock)
         self._is_open = False
+        self._awaited: tuple[Follower, float] | None = None  # until when reads wait for an old copy
         self._checked_at = self._check_again_at = 0.0
 
     def copy(self) -> frozendict[str, T]:
@@ -126,13 +127,15 @@ class _BaseMirror[T](Mapping[str, T]):
     def _check(self) -> None:
         """Raise an error unless the copy may be read."""
         follower = self._get_follower()
-        if follower.age_s > MAX_AGE_S and follower.error is None and follower.failure is None:
-            self._wait_for_round(follower)
+        if follower.age_s > MAX_AGE_S:
+            self._wait_for_copy(follower)
 
         if error := follower.error:
             raise copy_error(error) if isinstance(error, KvcoreError) else RuntimeError(str(error))
 
         age_s = follower.age_s
+        if age_s <= MAX_AGE_S:
+            self._awaited = None
         if age_s > self._options.max_age_s:
             cause = follower.failure or "it has not caught up with the changes"
             message = f"the mirror of {self._options.prefix!r} is {age_s:.0f} s old: {cause}"
@@ -161,7 +164,7 @@ class _BaseMirror[T](Mapping[str, T]):
     def _is_running(self) -> bool:
         return True
 
-    def _wait_for_round(self, follower: Follower) -> None:
+    def _wait_for_copy(self, follower: Follower) -> None:
         """Give the follower a moment, if this kind of mirror can wait."""
 
 
@@ -183,7 +186,6 @@ class Mirror[T](_BaseMirror[T]):
 
         super().__init__(options, closers)
         self._run = run
-        self._awaited: tuple[object, float] = (None, 0.0)
         run_once(self._follower.open())
         self._begin()
 
@@ -213,14 +215,24 @@ class Mirror[T](_BaseMirror[T]):
                 follower.warn(_CALLBACK_FAILED, error, with_traceback=True)
             time.sleep(0)  # with gevent, this lets the follower run
 
-    def _wait_for_round(self, follower: Follower) -> None:
-        """Wait once for each round, because the copy may be old only since this process was forked or stopped."""
-        future = follower.round_end.future
-        if self._awaited[0] is not future:
+    def _wait_for_copy(self, follower: Follower) -> None:
+        """Wait for a young copy, because it may be old only since this process was forked or stopped.
+
+        The limit is for all reads together, so that a copy that cannot catch up does not slow down each read.
+        """
+        clock = self._options.clock
+        if self._awaited is None or self._awaited[0] is not follower:
             wait_s = _MAX_READ_WAIT_S if follower.has_committed else self._options.retries.deadline_s
-            self._awaited = future, self._options.clock() + wait_s
-        if follower.age_s > MAX_AGE_S:
-            concurrent.futures.wait([future], max(0.0, self._awaited[1] - self._options.clock()))
+            self._awaited = follower, clock() + wait_s
+        _, end_at = self._awaited
+
+        # The poll that is on its way was sent before the stop, so this can take two rounds.
+        while True:
+            round_end = follower.round_end.future  # before the checks, so that no signal is lost
+            if follower.age_s <= MAX_AGE_S or follower.error or follower.failure or clock() >= end_at:
+                return
+            if concurrent.futures.wait([round_end], end_at - clock()).not_done:
+                return
 
 
 class AsyncMirror[T](_BaseMirror[T]):

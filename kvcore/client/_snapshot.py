@@ -58,7 +58,7 @@ def catch_up(
             page = yield from retrier.run(replace(call, headers=NEW_CONNECTION) if reconnect else call)
         except CursorExpiredError as error:
             raise error.with_message(
-                "cannot make a snapshot, because the change log has a gap. The store has failed over or was restored,"
+                "cannot make a snapshot, because the store has failed over or was restored,"
                 " or has changed by more than its log keeps (store.retention_changes, store.retention_s), or faster"
                 " than this client can follow. Start again"
             ) from None

@@ -91,6 +91,18 @@ def test_a_forked_process_follows_by_itself(embedded, key):
         wait_until(lambda: mirror[key] == 4, timeout_s=10, what="the parent still follows")
 
 
+def test_the_first_read_after_a_stop_of_the_process_works(embedded, key):
+    """The clock jumps while a poll is on its way."""
+    offsets_s = []
+    with Client(embedded.url, clock=lambda: time.monotonic() + sum(offsets_s)) as client, client.mirror(key) as mirror:
+        for number in range(2):
+            wait_until(lambda: client._connections.get().transport._polling, timeout_s=10, what="a poll")
+            offsets_s.append(10)
+            client.put(key, number)
+            mirror._check_again_at = 0  # the wall clock has not jumped
+            assert mirror[key].json() == number
+
+
 def test_an_async_mirror_outlasts_its_event_loop(embedded, key):
     """It follows again in the loop that reads it next."""
     client = AsyncClient(embedded.url)
@@ -149,7 +161,7 @@ async def test_close_ends_a_watch_in_another_task(embedded):
 def test_a_mirror_and_a_near_cache_outlast_a_crash(tmp_path):
     """Both have the newest values, although nobody has read them since they changed."""
     with (
-        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node,
+        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "http.port": str(free_port())}) as node,
         Client(node.url) as admin,
         Client(node.url, cache_prefixes=["flags/"], stale_if_error_s=3600) as client,
     ):

@@ -19,7 +19,9 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
+from random import Random
 from typing import Final, Protocol
 
 from kvcore.backends.changelog import HighWatermarks
@@ -45,6 +47,8 @@ _MAX_READS_PER_ROUND: Final = 3
 _MAX_DELAY_S: Final = 2.0
 """A watcher that has not had its turn this long after its wait gets an empty page, before its client gives up."""
 
+_Choose = Callable[[Sequence[Group]], Group]
+
 
 class _Backlog(KeyBacklog, Protocol):
     """What the feed needs of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
@@ -69,7 +73,10 @@ class Feed:
         self._log_end = Position((), 0)  # the position at `_watermarks`
         self._live_position: Position | None = None  # the position of the watchers that keep up
         self._stored_backlog = StoredBacklog(0, ())
-        self._busy_readers: set[str] = set()  # which of the two long pages are being read
+        # Each reader of long pages is known by how it chooses a group. A watcher that has got an empty page loses its
+        # place among the others, so only chance gives every group its turn.
+        self._readers: tuple[_Choose, ...] = (partial(max, key=attrgetter("rank")), Random(0).choice)  # noqa: S311 - not a secret
+        self._busy_readers: set[_Choose] = set()
         self.is_draining = False
 
     async def read(
@@ -210,12 +217,11 @@ class Feed:
         if near:
             await self._serve_near(_choose_groups(near), backlog, stored)
 
-    def _assign_readers(self, groups: list[Group]) -> Iterator[tuple[str, Group]]:
-        """Yield a group for each reader of long pages that is free. The first group has waited longest."""
-        # Each reader has its own rule, so that neither a short way nor a long way waits without end.
-        for reader in ("longest waiting", "nearest"):
+    def _assign_readers(self, groups: list[Group]) -> Iterator[tuple[_Choose, Group]]:
+        """Yield a group for each reader of long pages that is free."""
+        for reader in self._readers:
             if groups and reader not in self._busy_readers:
-                group = max(groups, key=attrgetter("rank")) if reader == "nearest" else groups[0]
+                group = reader(groups)
                 groups.remove(group)
                 self._busy_readers.add(reader)
                 for watcher in group.watchers:
@@ -240,7 +246,7 @@ class Feed:
         return self._log_end
 
     async def _serve_far(
-        self, reader: str, group: Group, watermarks: HighWatermarks, backlog: _Backlog, stored: StoredBacklog | None
+        self, reader: _Choose, group: Group, watermarks: HighWatermarks, backlog: _Backlog, stored: StoredBacklog | None
     ) -> None:
         """Read a long page."""
         try:

@@ -21,8 +21,9 @@ STARVED: Final = (
 _MAX_MISSED_MS: Final = 60_000
 _LONG_LAP_MS: Final = 20_000
 """A longer lap counts as only this long, because the watcher may just have been stopped for a while."""
-_GAIN: Final = 0.9
-"""A lap that takes less than this share of the best lap shows that the watcher is catching up."""
+_MIN_GAIN: Final = 0.1
+_MIN_GAIN_MS: Final = 1000
+"""A lap that beats the best lap by this share and by this time shows that the watcher is catching up."""
 _NO_LAP_MS: Final = 1 << 40
 _CHECKSUM_DIGITS: Final = 8
 _IN_CURSOR: Final = re.compile(r"(?:\.0[0-9a-f]{1,11}){5}")
@@ -36,8 +37,8 @@ class Miss(NamedTuple):
         key_hash: The key's checksum.
         lap_end: The `Position.progress` at which the present lap ends.
         lap_started_ms: The Unix time at which it has begun.
-        best_lap_ms: The shortest lap since the last long lap.
-        missed_ms: The total of the laps in which the watcher has not gained.
+        best_lap_ms: The lap that the watcher must beat.
+        missed_ms: The total of the laps since it has last done so.
     """
 
     key_hash: int
@@ -77,10 +78,12 @@ def track_miss(miss: Miss | None, page: Page, now_ms: int) -> Miss | None:
         return miss
 
     lap_ms = max(0, now_ms - miss.lap_started_ms)  # another node's clock may be ahead
-    is_gaining = lap_ms < _GAIN * miss.best_lap_ms
-    best_lap_ms = lap_ms if is_gaining or lap_ms > _LONG_LAP_MS else miss.best_lap_ms
-    missed_ms = miss.missed_ms + (0 if is_gaining else min(lap_ms, _LONG_LAP_MS))
-    return Miss(miss.key_hash, lap_end, now_ms, best_lap_ms, missed_ms)
+    if miss.best_lap_ms - lap_ms >= max(_MIN_GAIN * miss.best_lap_ms, _MIN_GAIN_MS):
+        return Miss(miss.key_hash, lap_end, now_ms, best_lap_ms=lap_ms)
+
+    # After a stop, the watcher has a long way to go again, and cannot beat its earlier laps for a while.
+    best_lap_ms = max(miss.best_lap_ms, lap_ms) if lap_ms > _LONG_LAP_MS else miss.best_lap_ms
+    return Miss(miss.key_hash, lap_end, now_ms, best_lap_ms, miss.missed_ms + min(lap_ms, _LONG_LAP_MS))
 
 
 def _hash(key: str) -> int:

@@ -1,6 +1,7 @@
 """The mirror of `AsyncClient` on a node in virtual time. `Client` shares its code, and tests/api has its own tests."""
 
 import asyncio
+import itertools
 import logging
 import random
 from dataclasses import dataclass
@@ -283,6 +284,12 @@ async def test_closing_the_client_ends_the_mirror(node):
         mirror.copy()
     await asyncio.sleep(2)
     assert [task for task in asyncio.all_tasks() if "mirror" in task.get_name()] == []
+
+
+async def test_a_busy_event_loop_does_not_multiply_a_pause(client, monkeypatch):
+    """Each part of the pause takes three times as long as it should."""
+    monkeypatch.setattr("time.monotonic", itertools.count(step=0.3).__next__)
+    assert len(list(client._divide_pause(1))) == 4
 
 
 async def test_mistakes_are_named_at_once(node, client):

@@ -8,7 +8,8 @@ import pytest
 
 from kvcore.errors import CursorExpiredError, UnavailableError
 from kvcore.node.changes.log import Position
-from kvcore.node.changes.starvation import Miss
+from kvcore.node.changes.starvation import Miss, track_miss
+from kvcore.node.changes.watchers import Page
 from tests.support.fakes import loop_ms
 from tests.support.virtual_node import VirtualNode
 from tests.unit.http.test_change_moments import repeating
@@ -195,22 +196,63 @@ async def test_a_stream_that_starves_ends_with_the_problem(node, monkeypatch):
     assert b"/problems/cursor-expired" in events[-1]
 
 
-async def test_a_watcher_gets_an_empty_page_if_it_waits_too_long_for_its_turn(node, client, monkeypatch):
-    """Both readers of long pages are busy, and its client would soon give up."""
+async def test_each_lagging_watcher_has_its_turn(node, client, monkeypatch):
+    """Both readers of long pages are always busy. A watcher that does not wait gets empty pages meanwhile."""
     cursors = []
     for key in name_keys("", 2100):
-        cursors += [(await client.changes()).cursor] if len(cursors) < 3 else []
+        cursors += [(await client.changes()).cursor] if len(cursors) < 9 else []
         await node.write({key: 1})
     read_long = node.node.feed._pages.read_long
 
     async def read_slowly(*arguments):
-        await asyncio.sleep(4)
+        await asyncio.sleep(1)
         return await read_long(*arguments)
 
+    async def compete(_):
+        async with asyncio.TaskGroup() as group:
+            for cursor in cursors[1:]:
+                group.create_task(ask_again(cursor))
+
+    async def ask_again(cursor):
+        while True:
+            await client.changes(after=cursor, wait_s=30, limit=1)
+
     monkeypatch.setattr(node.node.feed._pages, "read_long", read_slowly)
-    first, second, third = await asyncio.gather(*(client.changes(after=cursor) for cursor in cursors))
-    assert (first.more, third.more) == (False, False)
-    assert (second.changes, second.cursor, second.more) == ([], cursors[1], True)
+    async with repeating(compete):
+        await asyncio.sleep(2)
+        pages = [await client.changes(after=cursors[0], limit=1) for _ in range(12)]
+    assert {(len(page.changes), page.more, page.cursor == cursors[0]) for page in pages} == {
+        (0, True, True),
+        (1, True, False),
+    }
+
+
+async def test_watchers_that_miss_a_key_share_the_bytes_of_their_page(node, client, monkeypatch):
+    """Their misses differ, because each reads the clock at another time."""
+    cursor = (await client.changes()).cursor
+    await node.write(name_keys("", 101))
+    await node.write({"00000": 2})
+    encoded = []
+    monkeypatch.setattr("kvcore.http.routes.changes.embed_value", lambda *_, **__: encoded.append(1) or {})
+    monkeypatch.setattr(node.node.feed, "now_ms", itertools.count(loop_ms()).__next__)
+
+    pages = await asyncio.gather(*(client.changes(after=cursor, values=True, limit=100) for _ in range(10)))
+    assert len({page.cursor for page in pages}) == 10
+    assert len(encoded) == 99 + 10
+
+
+@pytest.mark.parametrize(("speed", "catches_up"), [(0.5, False), (1, False), (1.05, True), (1.1, True), (3, True)])
+def test_small_gains_add_up(speed, catches_up):
+    """The watcher is 600,000 records behind a writer of 1,000 a second, and reads `speed` times as fast."""
+    miss = None
+    for second in itertools.count(1):
+        log_end = 600_000 + 1000 * second
+        read = min(log_end, int(1000 * speed * second))
+        page = Page((), Position((read,), 0), more=read < log_end, log_end=log_end, missed_key="busy")
+        miss = track_miss(miss, page, 1000 * second)
+        if miss is None or miss.is_starving:
+            break
+    assert (miss is None) == catches_up
 
 
 async def test_a_page_has_the_time_of_its_moment(node, client):
