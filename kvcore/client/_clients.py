@@ -600,10 +600,10 @@ class Client(_BaseClient[Connections]):
 
         `type`: as in `get_json`. Without it, each value is a `Value`. See `Mirror.errors` for values that do not match.
         `on_change`: gets the key, the old value and the new value for each later change, with None for a key that does
-        not exist. It is not called for a renewal that keeps the value, nor for an invalid value. It runs in a thread of
+        not exist. It is not called for a renewal that keeps the bytes, nor for an invalid value. It runs in a thread of
         its own, after the copy has changed. If it is slow, it gets several changes of a key as one. Its errors are
         logged.
-        `stale_if_error_s`: reads work until the copy is this old, instead of 5 s.
+        `stale_if_error_s`: reads work until the copy is this old, if that is more than 5 s.
         `max_bytes`: the limit for all names and values, plus 400 bytes for each key. While the prefix is larger, reads
         raise an error, and the mirror tries again once a minute.
 

@@ -180,7 +180,10 @@ class Follower:
             self._is_in_outage = False
             _logger.warning("The mirror of %r is current again", prefix)
         if self.copy.errors is not known_errors and (keys := self.copy.errors.keys() - known_errors.keys()):
-            self.warn("The mirror of %r leaves out an invalid value: %s", self.copy.errors[min(keys)])
+            self.warn(
+                "The mirror of %r leaves out an invalid value, and its `errors` has all of them: %s",
+                self.copy.errors[min(keys)],
+            )
         return differences
 
     def _stage(self, page: ChangePage) -> bool:

@@ -211,7 +211,7 @@ class Mirror[T](_BaseMirror[T]):
         while change := self._run(follower.next_change()):
             try:
                 on_change(*change)
-            except Exception as error:  # noqa: BLE001 - it is logged
+            except BaseException as error:  # noqa: BLE001 - it is logged; `sys.exit` would end only this thread
                 follower.warn(_CALLBACK_FAILED, error, with_traceback=True)
             time.sleep(0)  # with gevent, this lets the follower run
 

@@ -24,12 +24,13 @@ def count_threads():
 
 
 def test_a_blocked_callback_does_not_hold_up_the_copy(embedded, key):
-    """It then gets the changes of each key as one. Closing the client ends both threads."""
+    """It then gets the changes of each key as one, whatever it has raised. Closing the client ends both threads."""
     calls, may_return = SimpleQueue(), threading.Event()
 
     def block(*change):
         calls.put(change)
         may_return.wait(30)
+        raise SystemExit
 
     with Client(embedded.url) as client:
         mirror = client.mirror(key, type=int, on_change=block)

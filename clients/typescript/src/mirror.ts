@@ -48,6 +48,7 @@ export class LiveMirror<T> implements Mirror<T> {
   /** One difference for each key, so that a slow callback cannot make this grow without bound. */
   readonly #differences = new Map<string, Difference<T>>();
   #isNotifying = false;
+  #isInOutage = false;
   readonly #warnedAt = new Map<string, number>();
 
   constructor(transport: Transport, prefix: string, options: MirrorOptions<T>) {
@@ -182,8 +183,10 @@ export class LiveMirror<T> implements Mirror<T> {
     this.#confirmed = asked;
     this.#momentMs = page.time?.getTime() ?? NaN;
     this.#error = this.#failure = undefined;
+    if (this.#isInOutage) this.#log("is current again");
+    this.#isInOutage = false;
     if (this.#copy.errors.size > knownErrors) {
-      this.#warn("leaves out an invalid value", [...this.#copy.errors.values()].at(-1)?.message);
+      this.#warn("leaves out an invalid value, and its `errors` has all of them:", [...this.#copy.errors.values()].at(-1)?.message);
     }
     return differences;
   }
@@ -193,7 +196,7 @@ export class LiveMirror<T> implements Mirror<T> {
     if (this.#signal.aborted) return 0;
     const isRefusedToken = error instanceof KvcoreError && /\/(unauthenticated|forbidden)$/.test(error.type ?? "");
     if (isRefusedToken || !(error instanceof KvcoreError)) {
-      this.#warn("has ended", String(error));
+      this.#log("has ended:", String(error));
       this.#closer.abort(error);
       return 0;
     }
@@ -204,7 +207,10 @@ export class LiveMirror<T> implements Mirror<T> {
       this.#cursor = "beginning";
       this.#copy.reload();
     }
-    if (this.#error || this.ageSeconds > MAX_AGE_SECONDS) this.#warn("is not current, and keeps trying", error.message);
+    if (!this.#isInOutage && (this.#error || this.ageSeconds > MAX_AGE_SECONDS)) {
+      this.#isInOutage = true;
+      this.#log("is not current, and keeps trying:", error.message);
+    }
 
     if (error instanceof UnavailableError) return getDelayMs(retries, failures, error.retryAfterMs);
     if (error instanceof CursorExpiredError) return getDelayMs(retries, failures, 0);
@@ -233,7 +239,7 @@ export class LiveMirror<T> implements Mirror<T> {
       try {
         await onChange(key, before?.item, after?.item);
       } catch (error) {
-        this.#warn("has a callback that has thrown", error);
+        this.#warn("has a callback that has thrown:", error);
       }
       if (performance.now() - turnStartedAt > CALLBACK_TURN_MS) {
         await sleep(0, undefined);
@@ -247,6 +253,10 @@ export class LiveMirror<T> implements Mirror<T> {
   #warn(problem: string, detail: unknown): void {
     if (performance.now() - (this.#warnedAt.get(problem) ?? -Infinity) < WARNING_INTERVAL_MS) return;
     this.#warnedAt.set(problem, performance.now());
-    console.warn("kvcore: the mirror of %s %s:", JSON.stringify(this.#prefix), problem, detail);
+    this.#log(problem, detail);
+  }
+
+  #log(...parts: unknown[]): void {
+    console.warn("kvcore: the mirror of", JSON.stringify(this.#prefix), ...parts);
   }
 }

@@ -231,7 +231,7 @@ export interface MirrorOptions<T> extends Typed<T>, Abortable {
    * gets several changes of a key as one. Its errors are logged.
    */
   onChange?: ((key: string, before: T | undefined, after: T | undefined) => unknown) | undefined;
-  /** Reads work until the copy is this old, instead of 5 seconds. */
+  /** Reads work until the copy is this old, if that is more than 5 seconds. */
   staleIfErrorSeconds?: number | undefined;
   /** The limit for all names and values, plus 400 bytes for each key. The default is 256 MiB. */
   maxBytes?: number | undefined;
