@@ -121,6 +121,16 @@ async def test_one_busy_key_is_noticed_among_keys_that_arrive(node, client):
             await asyncio.sleep(1)
 
 
+async def test_the_most_frequent_key_stands_for_all_that_were_missed(node, client):
+    """Keys that have changed only twice will probably arrive."""
+    position = Position.parse((await client.changes()).cursor)
+    await node.write(name_keys("first/", 10))
+    for _ in range(2):
+        await node.write(name_keys("", 500) | {"busy": 1})
+    await node.write({"busy": 1})
+    assert (await node.node.feed.read(position, "", limit=10)).missed_key == "busy"
+
+
 async def test_a_watcher_that_misses_other_keys_each_time_gets_no_error(node, client):
     """It stays behind for three minutes, but each key arrives at its second change."""
     cursor = (await client.changes()).cursor
