@@ -85,7 +85,7 @@ def export_file(
     Raises:
         KvcoreError: the node is unavailable or refuses the request, or the export cannot be a snapshot.
         SettingsError: the file cannot be written, another export is writing it, the saved progress does not match it,
-            or an export of no keys would replace it.
+            an export of no keys would replace it, or it has content and cannot be replaced by a rename.
     """
     if not can_replace(path):
         if resume:
@@ -119,19 +119,23 @@ def export_file(
 def _export_in_place(
     client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, is_snapshot: bool
 ) -> ExportSummary:
-    """Export into a pipe, a device, or a file in a read-only folder. A file keeps its content until the end."""
-    if _has_content(path) and next(client.keys(prefix), None) is None:
-        raise _no_keys_error(path)
-
-    def write(data: bytes) -> None:
-        output.write(_compress(data, path.suffix))
-        if is_file:
-            output.truncate()
-
+    """Export into a pipe, a device, or an empty file in a read-only folder."""
     is_file = path.is_file()
     lock = _lock(path, path) if is_file else nullcontext()
-    with translate_write_errors(path), lock, open_output(path, "r+b" if is_file else "wb") as output:
-        return export(client, prefix, write, on_progress, is_snapshot=is_snapshot)
+    with translate_write_errors(path), lock:
+        # Only a rename replaces a file at once. Overwriting it could fail halfway, or lack values that it has.
+        if _has_content(path):
+            raise SettingsError(
+                f"{path} was not replaced, because a failed export would destroy it: kvctl must be able to write both"
+                " the file and its folder. Choose another file, or empty this one first"
+            )
+
+        with open_output(path, "r+b" if is_file else "wb") as output:
+
+            def write(data: bytes) -> None:
+                output.write(_compress(data, path.suffix))
+
+            return export(client, prefix, write, on_progress, is_snapshot=is_snapshot)
 
 
 class _PartialExport:

@@ -70,12 +70,8 @@ def test_other_programs_can_read_the_file(node: MemoryNode, tmp_path: Path, name
 
 
 @pytest.mark.parametrize("name", ["out.jsonl", "out.gz"])
-@pytest.mark.parametrize("can_replace", [True, False], ids=["renamed", "written in place"])
-def test_an_export_of_no_keys_leaves_the_old_file(
-    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, can_replace: bool
-) -> None:
+def test_an_export_of_no_keys_leaves_the_old_file(node: MemoryNode, tmp_path: Path, name: str) -> None:
     """A mistyped prefix does not cost the backup. An export with keys replaces the file."""
-    monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: can_replace)
     path = tmp_path / name
     path.write_bytes(b"old")
     with pytest.raises(SettingsError, match="has no keys"):
@@ -96,7 +92,7 @@ def test_a_second_export_to_a_file_is_refused(
     """It is tried after each page of the first export, and under another name of the file."""
     monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: can_replace)
     path, link = tmp_path / "out.jsonl", tmp_path / "link.jsonl"
-    path.write_bytes(b"old")
+    path.write_bytes(b"old" if can_replace else b"")
     link.symlink_to(path)
 
     def try_second(summary: object) -> None:
@@ -291,18 +287,17 @@ def test_a_resume_starts_again_if_the_feed_has_gone(
     assert interrupted.read_bytes() == expected
 
 
-def test_a_file_in_a_read_only_folder_outlasts_a_failed_export(
+def test_a_file_in_a_read_only_folder_is_written_only_if_it_is_empty(
     node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is written in place, but only once the snapshot is complete."""
+    """Overwriting it could fail halfway, or replace it with an export that lacks unreadable values."""
     monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: False)
     path = tmp_path / "out.jsonl"
-    path.write_bytes(b"old" * 1000)
-    with node.expect_failure(httpx.ConnectError("gone"), after=3):
-        export_to(path, node)
-    assert path.read_bytes() == b"old" * 1000
-
+    path.touch()
     export_to(path, node, "other")
+
+    with pytest.raises(SettingsError, match="both the file and its folder"):
+        export_to(path, node)
     assert path.read_bytes() == export_bytes(node, "other")
 
 
