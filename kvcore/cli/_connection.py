@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""
-_TOKEN: Final = re.compile(r"kvc_[\w-]{30}|eyJ[\w-]+\.eyJ")
+TOKEN_PATTERN: Final = re.compile(r"kvc_[\w-]{30}|eyJ[\w-]+\.eyJ")
 """Finds a token of kvcore, or a JSON Web Token."""
 _TOKEN_SLIPS: Final = {
     "the comment": r"(^|\s)#",
@@ -101,7 +101,7 @@ class Connection:
         try:
             text = decode_text(read_small_file(self.token_file))
         except OSError as error:
-            if _TOKEN.search(str(self.token_file)):
+            if TOKEN_PATTERN.search(str(self.token_file)):
                 raise SettingsError(
                     f"--token-file needs the path of a file, not the token itself. Or put the token in {TOKEN_VARIABLE}"
                 ) from None

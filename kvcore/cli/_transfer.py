@@ -137,7 +137,11 @@ def export(
 
 
 def _check_feed(client: Client, prefix: str) -> bool:
-    """Return True unless the change feed is missing for good. In that case, say why the export is not a snapshot."""
+    """Return True unless the store has no change feed that works. In that case, say why the export is no snapshot.
+
+    Raises:
+        SettingsError: a proxy hides the feed.
+    """
     try:
         client.changes(prefix)
     except UnsupportedError:
@@ -147,7 +151,10 @@ def _check_feed(client: Client, prefix: str) -> bool:
     except (RequestError, UnavailableError) as error:
         if isinstance(error, UnavailableError) and error.status not in _NOT_ROUTED:
             return True  # the export itself waits longer for a busy node
-        reason = "a proxy does not pass /changes on to the node"
+        raise SettingsError(
+            "the export would not be a snapshot, because a proxy does not pass /changes on to the node. Correct the"
+            " proxy, or add --no-snapshot if the keys may be from different moments"
+        ) from None
     else:
         return True
 
@@ -172,6 +179,9 @@ def import_keys(
     raw: Annotated[
         bool,
         typer.Option("--raw", help="Keep the exact bytes of Redis's strings for Redis clients, and skip hashes."),
+    ] = False,
+    skip_other_types: Annotated[
+        bool, typer.Option("--skip-other-types", help="Succeed although lists, sets and the like stay in Redis.")
     ] = False,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value.")] = False,
     keep_versions: Annotated[
@@ -216,7 +226,7 @@ def import_keys(
 
     URL has the form redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS. The password can also be in
     REDISCLI_AUTH. The import only reads Redis. It copies strings and hashes with their expiry, and counts the keys of
-    other types. Keys that fail are named on stderr, and the exit code is then 1.
+    other types. Keys that fail are named on stderr. If any key stays behind, the exit code is 1.
 
     \b
     kvctl import backup.jsonl.zst --overwrite
@@ -240,12 +250,18 @@ def import_keys(
             resume=resume,
         )
         pattern = "*" if match is None else match
-        _import_redis(connection, file, pattern, options, raw=raw, dry_run=dry_run, as_json=as_json)
+        summary, has_other_types = _import_redis(
+            connection, file, pattern, options, raw=raw, dry_run=dry_run, as_json=as_json
+        )
+        is_incomplete = has_other_types and not skip_other_types
+        if is_incomplete:
+            print_message("the keys of other types stay in Redis. If you do not need them, add --skip-other-types")
+        _exit_unless_complete(summary, has_failed=is_incomplete)
         return
 
     if _ADDRESS.fullmatch(file) and not Path(file).exists():
         raise typer.BadParameter("there is no such file. For a Redis, use redis://HOST:PORT", param_hint="FILE|URL")
-    refuse_options("it needs the URL of a Redis", match=match, raw=raw)
+    refuse_options("it needs the URL of a Redis", match=match, raw=raw, skip_other_types=skip_other_types)
 
     with ExitStack() as stack:
         source = stack.enter_context(Source(file, lambda: limits.max_value_bytes if limits else LARGEST_VALUE_BYTES))
@@ -296,8 +312,8 @@ def _exit_unless_complete(summary: ImportSummary, *, has_failed: bool = False) -
 
 def _import_redis(
     connection: Connection, url: str, pattern: str, options: ImportOptions, *, raw: bool, dry_run: bool, as_json: bool
-) -> None:
-    """Import the keys of a Redis that match `pattern`, and print a summary."""
+) -> tuple[ImportSummary, bool]:
+    """Import the keys of a Redis that match `pattern`. Print and return a summary, and whether types were skipped."""
     prefix = options.prefix
     if not raw and _REDIS_PORT_PREFIX.match(prefix):
         raise typer.BadParameter(
@@ -346,7 +362,7 @@ def _import_redis(
     if skipped:
         text += "\nskipped other types: " + ", ".join(f"{count:,} {kind}" for kind, count in skipped)
     show({"url": redis.name, "summary": summary, "skipped_types": dict(skipped)}, text, as_json=as_json)
-    _exit_unless_complete(summary)
+    return summary, bool(skipped)
 
 
 def _format_redis_name(name: bytes) -> str:

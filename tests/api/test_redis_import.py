@@ -112,6 +112,17 @@ def after_command(monkeypatch: pytest.MonkeyPatch, command: str, action: Callabl
     monkeypatch.setattr(RedisConnection, "run", run_and_act)
 
 
+@pytest.mark.parametrize(
+    "variables", [{"REDISCLI_AUTH": "kvc_" + "a" * 40}, dict.fromkeys(("REDISCLI_AUTH", "KVCORE_TOKEN"), "opaque")]
+)
+def test_a_token_of_kvcore_is_not_sent_to_redis(source: Any, target: Target, variables: dict[str, str]) -> None:
+    """A user of the Redis port has it in REDISCLI_AUTH. A password in the URL still works."""
+    source.acl_log_reset()
+    assert "has a token of kvcore" in target.run(f"redis://{source.address}", code=1, **variables).stderr
+    assert source.acl_log() == []
+    target.run(source, **variables)
+
+
 def test_values_and_expiry_times_arrive(source: Any, target: Target) -> None:
     """JSON keeps its bytes, and what a node would refuse as JSON becomes text."""
     documents = ["41", "-0", "1.10", "9" * 30, "null", '"a"', ' {"a": 1}\n', "[" * 62 + "]" * 62]
@@ -122,7 +133,8 @@ def test_values_and_expiry_times_arrive(source: Any, target: Target) -> None:
     source.pexpireat("hash", expires_at_ms)
     source.rpush("jobs", 1)
 
-    assert "1 list" in target.run(source).stdout
+    assert "--skip-other-types" in target.run(source, code=1).stderr
+    assert "1 list" in target.run(source, "--skip-other-types").stdout
     values = target.read()
     assert [values[f"={text}"].text() for text in documents] == documents
     assert [values[f"={text}"].json() for text in texts] == texts
@@ -144,7 +156,7 @@ def test_raw_strings_keep_their_bytes(source: Any, target: Target) -> None:
     source.mset(strings)
     source.hset("hash", "age", 36)
 
-    assert "skipped other types: 1 hash" in target.run(source, "--raw").stdout
+    assert "skipped other types: 1 hash" in target.run(source, "--raw", code=1).stdout
 
     values = target.read()
     assert {key: value.data for key, value in values.items()} == strings
@@ -294,7 +306,7 @@ def test_keys_may_change_between_the_steps(
     for name in "de":
         source.hset(name, "old", 1)
     after_command(monkeypatch, command, change)
-    assert "2 expired, 0 failed\nskipped other types: 1 list" in target.run(source).stdout
+    assert "2 expired, 0 failed\nskipped other types: 1 list" in target.run(source, code=1).stdout
     assert {key: value.json() for key, value in target.read().items()} == {"a": {"new": "1"}, "d": 2}
 
 

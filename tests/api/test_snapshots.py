@@ -243,8 +243,6 @@ def test_an_export_can_do_without_a_snapshot(embedded: NodeProcess, key: str, tm
     [
         (problem(501, "unsupported"), "the store has no change log"),
         (problem(500, "unreadable-value"), "the change log cannot be read"),
-        (httpx.Response(403), "a proxy"),
-        pytest.param(httpx.Response(404), "a proxy", marks=pytest.mark.slow),
     ],
 )
 def test_an_export_without_a_feed_says_so(
@@ -262,6 +260,21 @@ def test_an_export_without_a_feed_says_so(
     assert result.exit_code == 0
     assert parse(result.stdout_bytes) == [(f"{key}/a", 1)]
     assert result.stderr.count(f"not a snapshot, because {reason}") == 1
+
+
+@pytest.mark.parametrize("status", [403, pytest.param(404, marks=pytest.mark.slow)])
+def test_an_export_through_a_proxy_that_hides_the_feed_fails(embedded: NodeProcess, key: str, status: int) -> None:
+    """Otherwise a backup could have a part of a transaction, and its job would not notice."""
+
+    def hide_feed(request: httpx.Request, forward: Forward) -> httpx.Response:
+        return httpx.Response(status) if request.url.path == "/changes" else forward()
+
+    with intercepting_proxy(embedded.url, hide_feed) as url, Client(url) as client:
+        client.put(key, 1)
+        result = kvctl("export", key, "--url", url)
+
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "--no-snapshot" in result.stderr
 
 
 @pytest.mark.slow

@@ -8,7 +8,9 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import redis
 
+from kvcore.cli._connection import TOKEN_PATTERN
 from kvcore.errors import SettingsError
+from kvcore.system.environment import TOKEN_VARIABLE
 from kvcore.system.secret import Secret, register_secrets
 
 _TLS_PARAMETERS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname")
@@ -109,7 +111,7 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
         raise ValueError
 
     username = options.get("username") or unquote(parts.username or "")
-    password = options.get("password") or unquote(parts.password or "") or os.environ.get("REDISCLI_AUTH")
+    password = options.get("password") or unquote(parts.password or "") or _read_password_variable()
     if not password and parts.password is None:
         username, password = "", username  # as in redis-cli, "text" in redis://text@host is the password
     register_secrets(Secret(password or ""))
@@ -130,3 +132,14 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
 
     url_without_credentials = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{database}"
     return url_without_credentials, redis.SSLConnection if uses_tls else redis.Connection, options
+
+
+def _read_password_variable() -> str | None:
+    """Return REDISCLI_AUTH, unless it is a token: a user of kvcore's Redis port has their token in that variable."""
+    password = os.environ.get("REDISCLI_AUTH")
+    if password and (TOKEN_PATTERN.match(password) or password == os.environ.get(TOKEN_VARIABLE)):
+        raise SettingsError(
+            "REDISCLI_AUTH has a token of kvcore, which the import would send to this Redis. Unset the variable, or"
+            " put the password of this Redis into it or into the URL"
+        )
+    return password
