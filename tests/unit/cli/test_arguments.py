@@ -8,7 +8,15 @@ import pytest
 
 from kvcore.cli._options import parse_duration
 from kvcore.system.environment import complete_url
-from tests.support.fake_node import VERSION, FakeNode, data_response, describe_request, problem, value_response
+from tests.support.fake_node import (
+    VERSION,
+    FakeNode,
+    changes_response,
+    data_response,
+    describe_request,
+    problem,
+    value_response,
+)
 from tests.support.kvctl import kvctl
 
 
@@ -219,7 +227,9 @@ def test_a_ca_file_needs_tls(node: FakeNode) -> None:
 @pytest.mark.parametrize(("prefix", "exit_code"), [("confg/", 0), ("backup.jsonl", 2)])
 def test_an_export_of_no_keys_says_so(node: FakeNode, prefix: str, exit_code: int) -> None:
     """`kvctl export backup.jsonl` writes no file, so it must not look like a backup."""
-    node.respond_with(data_response([], cursor=None))
+    node.respond_with(
+        lambda request: changes_response("1") if request.url.path == "/changes" else data_response([], cursor=None)
+    )
     result = kvctl("export", prefix)
     assert result.exit_code == exit_code
     assert "no key begins with" in result.stderr

@@ -150,7 +150,7 @@ async def test_a_watcher_that_misses_other_keys_each_time_gets_no_error(node, cl
         await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("stop_s", [0, 600])
+@pytest.mark.parametrize("stop_s", [pytest.param(0, marks=pytest.mark.slow), 600])
 async def test_a_watcher_with_a_long_way_gets_no_error(node, client, stop_s):
     """It misses a busy key for ten minutes, while it reads only a third faster than the writer writes."""
     cursor = (await client.changes()).cursor
