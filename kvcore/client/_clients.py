@@ -72,6 +72,7 @@ DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
 _DEFAULT_MIRROR_BYTES: Final = 256 << 20
 _CLOSE_CHECK_S: Final = 0.1
+"""How often a pause checks whether the client was closed."""
 _SHORT_FILL_TIMEOUT_S: Final = 0.9
 """A node with a queue reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
 _MAX_LOCK_WATCHES: Final = 50
@@ -734,7 +735,7 @@ class Client(_BaseClient[Connections]):
             return self._sleep(step)
 
         for part_s in self._divide_pause(step):
-            time.sleep(part_s)
+            time.sleep(part_s)  # in parts, so that `close` can end the pause
         return None
 
     def _run_steps[T](self, steps: Steps[T]) -> T:
@@ -988,7 +989,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             await self._sleep(step)
         else:
             for part_s in self._divide_pause(step):
-                await asyncio.sleep(part_s)
+                await asyncio.sleep(part_s)  # in parts, so that `close` can end the pause
 
     def _run_steps[T](self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
         return self._run_without_budgets(self._limit(steps))

@@ -194,7 +194,8 @@ class Follower:
         if self._options.record_changes:
             self._options.record_changes(page.changes)
         self._cursor = page.cursor
-        # The time of the response would prove nothing, because a proxy can delay it.
+        # Note when this page was requested, and when the next one will be. The time of the response would prove
+        # nothing, because a proxy can delay it.
         self._asked, self._next_asked = self._next_asked, self._now()
         return True
 

@@ -24,7 +24,7 @@ from kvcore.client._retry import Steps
 from kvcore.errors import KvcoreError, UnavailableError, copy_error
 
 _CHECK_INTERVAL_S: Final = 0.1
-"""A full check takes as long as twenty reads, so it holds for this long."""
+"""Reads rely on the last `_check` for this long, because its system call takes much longer than a read."""
 _MAX_READ_WAIT_S: Final = 1.0
 _CALLBACK_FAILED: Final = "The callback of the mirror of %r has raised %r"
 
@@ -79,7 +79,7 @@ class _BaseMirror[T](Mapping[str, T]):
     def __getitem__(self, key: str) -> T:
         if not self._checked_at <= time.time() < self._check_again_at:  # as in `copy`, whose call would double the cost
             self._check()
-        return self._follower.copy.items[key]  # type: ignore[no-any-return]
+        return self._follower.copy.items[key]  # type: ignore[no-any-return]  # the copy has decoded it as `T`
 
     # The methods of `Mapping` would read the keys one by one, each from another moment.
 
@@ -165,7 +165,7 @@ class _BaseMirror[T](Mapping[str, T]):
         return True
 
     def _wait_for_copy(self, follower: Follower) -> None:
-        """Give the follower a moment, if this kind of mirror can wait."""
+        """Wait for the follower to renew an old copy. Only `Mirror` does, because reads must not block a loop."""
 
 
 class Mirror[T](_BaseMirror[T]):
@@ -290,4 +290,4 @@ class AsyncMirror[T](_BaseMirror[T]):
                 if task and task.cancelling():  # otherwise the callback has only awaited something that was cancelled
                     raise
                 follower.warn(_CALLBACK_FAILED, error, with_traceback=True)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # lets the follower run if the callback never waits

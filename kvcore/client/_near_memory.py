@@ -102,7 +102,7 @@ class PrefixFeed:
         self.follower: NearFollower | None = None
         self.polled_at = self.read_at = clock()
         self.confirmation = Confirmation()
-        self.outdated_keys: set[str] = set()  # only with `stale_if_error_s`
+        self.outdated_keys: set[str] = set()  # the keys to read again, with `stale_if_error_s`
         self.is_in_outage = False
         self.served_stale_at = _NEVER
         self._clock = clock

@@ -58,7 +58,7 @@ def test_readers_in_many_threads_see_no_part_of_a_transaction(embedded, key):
                 totals = set()
                 while mirror[accounts[0]] > -20:
                     totals |= {sum(mirror.values()), sum(mirror.copy().values())}
-                    time.sleep(0.001)
+                    time.sleep(0.001)  # leaves the GIL to the follower and the writer
                 return totals
 
             readers = [pool.submit(read) for _ in range(3)]

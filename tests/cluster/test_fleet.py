@@ -35,7 +35,7 @@ def test_a_mirror_is_right_or_old_while_the_database_hangs(fault_topology):
                 states.append(len(fleet))
             except UnavailableError:
                 states.append("old")
-            time.sleep(0.05)
+            time.sleep(0.05)  # samples the copy, whose age changes without an event
 
     with Client(topology.proxy.url) as client, ThreadPoolExecutor() as pool:
         client.put_many(dict.fromkeys(DEVICES, 1), ttl_s=10)

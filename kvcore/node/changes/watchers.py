@@ -14,6 +14,7 @@ from kvcore.node.changes.log import Position
 _SEARCH_S: Final = 0.5
 """How long a watcher's call may go on beyond its wait, while the log has more, but nothing for that watcher."""
 _FEW_PREFIXES: Final = 4
+"""The watchers of up to so many prefixes never share a full page. See `Group.split`."""
 
 
 class Page(msgspec.Struct, frozen=True):
