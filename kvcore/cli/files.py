@@ -88,23 +88,21 @@ def replace_file(path: Path, data: bytes) -> None:
 
 def move_into_place(source: Path, target: Path) -> None:
     """Give `target` the content of `source`, and remove `source`. An existing target keeps its owner and its mode."""
-    fsync_path(source)
-    is_renamed = _rename(source, target)
-    if not is_renamed:
+    has_other_names = sys.platform != "win32" and target.exists() and target.stat().st_nlink > 1
+    if has_other_names or not try_rename(source, target):
         shutil.copyfile(source, target)
         fsync_path(target)
         source.unlink()
-    fsync_path(target.parent)
+        fsync_path(target.parent)
 
 
-def _rename(source: Path, target: Path) -> bool:
-    """Rename a file, or return False if the target has hard links, belongs to another user, or is a mount point."""
+def try_rename(source: Path, target: Path) -> bool:
+    """Replace a file at once, or return False if the target belongs to another user, or is a mount point."""
+    fsync_path(source)
     try:
         if sys.platform != "win32" and target.exists():
-            old = target.stat()
-            if old.st_nlink > 1:
-                return False
             # The new file takes over the owner and the permissions of the file that it replaces.
+            old = target.stat()
             os.chown(source, old.st_uid, old.st_gid)
             shutil.copystat(target, source)  # the mode, and on Linux the access control list
             # `copystat` has also copied the old modification time, so set it to now.
@@ -115,6 +113,8 @@ def _rename(source: Path, target: Path) -> bool:
         if error.errno not in (errno.EPERM, errno.EACCES, errno.EINVAL, errno.EBUSY):
             raise
         return False
+
+    fsync_path(target.parent)
     return True
 
 

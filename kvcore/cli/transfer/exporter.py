@@ -14,7 +14,15 @@ from typing import IO, Any, Final
 import msgspec
 
 from kvcore.cli._output import print_message
-from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
+from kvcore.cli.files import (
+    can_replace,
+    fsync_path,
+    move_into_place,
+    open_output,
+    replace_file,
+    translate_write_errors,
+    try_rename,
+)
 from kvcore.cli.transfer.changed_keys import ChangedKeys
 from kvcore.cli.transfer.export_reader import ExportReader, ExportSummary, Progress, ProgressCallback
 from kvcore.cli.transfer.store_address import StoreAddress
@@ -45,23 +53,29 @@ def export(
     """
     started_at = time.monotonic()
     progress = Progress(prefix)
-
-    def read_chunks() -> Iterator[bytes]:  # a generator, so that an error of `write` is not blamed on TMPDIR
-        with _translate_temporary_errors(), SpooledTemporaryFile(_MEMORY_BYTES) as listing:
-            reader = ExportReader(client, progress, changed_keys)
-            if is_snapshot:
-                reader.begin_snapshot()
-            reader.read(lambda data: listing.write(zstd.compress(data, level=1)), on_progress)
-
-            listing.seek(0)
-            yield from reader.finish(_decompress(listing, ".zst"))
-
-    with closing(ChangedKeys(None)) as changed_keys:
-        for chunk in read_chunks():
-            write(chunk)
+    for chunk in read_export(client, progress, on_progress, is_snapshot=is_snapshot):
+        write(chunk)
 
     progress.summary.seconds = time.monotonic() - started_at
     return progress.summary
+
+
+def read_export(
+    client: Client, progress: Progress, on_progress: ProgressCallback, *, is_snapshot: bool
+) -> Iterator[bytes]:
+    """Collect all keys in temporary files, and then yield the export in chunks of whole lines. See `export`."""
+    with (
+        _translate_temporary_errors(),
+        closing(ChangedKeys(None)) as changed_keys,
+        SpooledTemporaryFile(_MEMORY_BYTES) as listing,
+    ):
+        reader = ExportReader(client, progress, changed_keys)
+        if is_snapshot:
+            reader.begin_snapshot()
+        reader.read(lambda data: listing.write(zstd.compress(data, level=1)), on_progress)
+
+        listing.seek(0)
+        yield from reader.finish(_decompress(listing, ".zst"))
 
 
 def export_file(
@@ -109,7 +123,16 @@ def export_file(
         elif not summary.keys and _has_content(target):
             part.remove()
             raise _no_keys_error(path)
-        move_into_place(finished_path, target)
+
+        if not _has_content(target):
+            move_into_place(finished_path, target)
+        elif not try_rename(finished_path, target):
+            finished_path.replace(f"{target}.new")
+            part.remove()
+            raise SettingsError(
+                f"{target} was not replaced, because it belongs to another user or group, or is mounted. The export is"
+                f" in {target}.new. Next time, export as the owner of the file, or choose another file"
+            )
         part.remove()
 
     summary.seconds = time.monotonic() - started_at
@@ -280,8 +303,7 @@ def _translate_temporary_errors() -> Iterator[None]:
         yield
     except OSError as error:
         raise SettingsError(
-            f"cannot write the temporary files of the export: {error.strerror}. Set TMPDIR to a folder with room for"
-            " them, or use --output"
+            f"cannot write the temporary files: {error.strerror}. Set TMPDIR to a folder with room for them"
         ) from None
 
 

@@ -280,10 +280,10 @@ def test_a_resume_starts_again_if_the_feed_has_gone(
     monkeypatch.setattr(node, "_changes", lambda prefix, after: problem(500, "unreadable-value"))
     connect_kvctl(monkeypatch, node)
 
-    result = kvctl("export", "k/", "--output", interrupted, "--resume")
+    result = kvctl("export", "k/", "--output", interrupted, "--resume", "--no-snapshot")
 
     assert result.exit_code == 0, result.output
-    assert "not a snapshot" in result.stderr
+    assert "starting again" in result.stderr
     assert interrupted.read_bytes() == expected
 
 
@@ -347,3 +347,34 @@ def test_an_empty_page_does_not_end_an_export() -> None:
     no_changes = changes_response("1")
     node.respond_with(no_changes, data_response([], cursor="c"), data_response([line], cursor=None), no_changes)
     assert export_bytes(node).count(b"\n") == 1
+
+
+def test_an_export_leaves_the_other_names_of_the_old_file(node: MemoryNode, tmp_path: Path) -> None:
+    """Hard links keep older backups, as after `cp -al`. Writing through them could also fail halfway."""
+    path, yesterday = tmp_path / "out.jsonl", tmp_path / "yesterday.jsonl"
+    path.write_bytes(b"old")
+    yesterday.hardlink_to(path)
+
+    export_to(path, node)
+
+    assert yesterday.read_bytes() == b"old"
+    assert path.read_bytes() == export_bytes(node, "k/")
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EBUSY], ids=["another owner", "mounted"])
+def test_a_file_that_no_rename_can_replace_stays(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    """The finished export is kept beside it."""
+    path = tmp_path / "out.jsonl"
+    path.write_bytes(b"old")
+
+    def refuse(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "chown", refuse)
+    with pytest.raises(SettingsError, match=r"The export is in .*out\.jsonl\.new"):
+        export_to(path, node, "other")
+
+    assert path.read_bytes() == b"old"
+    assert (tmp_path / "out.jsonl.new").read_bytes() == export_bytes(node, "other")
