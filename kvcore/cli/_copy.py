@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,6 +11,7 @@ from kvcore.cli._connection import Connection, connected, format_error, long_ret
 from kvcore.cli._options import read_key
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, hint_at_prefix, print_message, progress_bar, show
 from kvcore.cli._prefixes import build_prefix_warning
+from kvcore.cli._transfer import NoSnapshot, check_feed
 from kvcore.errors import ConditionFailedError, KvcoreError
 
 if TYPE_CHECKING:
@@ -30,18 +32,19 @@ def cp(
     target: Target,
     by_prefix: ByPrefix = False,
     overwrite: Overwrite = False,
+    no_snapshot: NoSnapshot = False,
     as_json: AsJson = False,
 ) -> None:
-    """Copy a key, or all keys with a prefix.
+    """Copy a key, or a snapshot of all keys with a prefix.
 
     A copy has the media type and the expiry of its source. If a target exists, kvctl skips that key, copies the others,
-    and exits with 4.
+    and exits with 4. A snapshot is kept in TMPDIR, and its copies do not appear all at once.
 
     \b
     kvctl cp limits limits.old
     kvctl cp --prefix config/staging/ config/live/ --overwrite
     """
-    run = _copy_prefix if by_prefix else _copy_key
+    run = partial(_copy_prefix, is_snapshot=not no_snapshot) if by_prefix else _copy_key
     run(connection, source, target, is_move=False, overwrite=overwrite, as_json=as_json)
 
 
@@ -96,19 +99,37 @@ def _copy_key(
 
 
 def _copy_prefix(
-    connection: Connection, source: str, target: str, *, is_move: bool, overwrite: bool, as_json: bool
+    connection: Connection,
+    source: str,
+    target: str,
+    *,
+    is_move: bool,
+    overwrite: bool,
+    as_json: bool,
+    is_snapshot: bool = False,
 ) -> None:
     """Copy or move all keys with a prefix, and print the counts. Exit with an error if any key is left out."""
     from kvcore.cli.transfer.copier import Copier
+    from kvcore.cli.transfer.export_reader import Progress
+    from kvcore.cli.transfer.exporter import read_export
 
     with connection.open() as client:
         _check_prefixes(client, source, target, is_move=is_move)
+        if is_snapshot:
+            check_feed(client, source)
 
     verb = "moved" if is_move else "copied"
     counts = {verb: 0, "skipped": 0, "failed": 0}
     with connection.open(retries=long_retries()) as client, progress_bar(f"keys {verb}") as update_progress:
+        copier = Copier(client, source, target, is_move, overwrite)
+        export = Progress(source)
+        if is_move:
+            outcomes = copier.move_prefix()
+        else:
+            outcomes = copier.copy_export(read_export(client, export, lambda _: None, is_snapshot=is_snapshot))
+
         try:
-            for key, outcome in Copier(client, source, target, is_move, overwrite).copy_prefix():
+            for key, outcome in outcomes:
                 if isinstance(outcome, KvcoreError):
                     counts["skipped" if isinstance(outcome, ConditionFailedError) else "failed"] += 1
                     print_message(f"{key!r} was not {verb}: {format_error(outcome)}")
@@ -117,9 +138,14 @@ def _copy_prefix(
                     update_progress(counts[verb])
         except KeyboardInterrupt, KvcoreError:
             if counts[verb]:
-                print_message(f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again")
+                # Without --overwrite, a second copy would mix two snapshots.
+                option = "" if is_move or overwrite else " with --overwrite"
+                print_message(
+                    f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again{option}"
+                )
             raise
 
+        counts["failed"] += export.summary.unreadable
         has_keys_left = is_move and _has_keys(client, source)
 
     _show_counts(counts, as_json=as_json)

@@ -43,6 +43,18 @@ _ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
 _NOT_ROUTED: Final = (*range(200, 300), 404)
 """What a proxy responds with if it does not pass a path on."""
 _REDIS_PORT_PREFIX: Final = re.compile(r"redis/[0-9]+/")
+_INCOMPLETE_EXPORTS: Final = {
+    ".part": "is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`",
+    ".incomplete": "lacks the values that its export could not read. If you do not need them, rename the file",
+}
+
+NoSnapshot = Annotated[
+    bool,
+    typer.Option(
+        "--no-snapshot",
+        help="Take each key as it is when it is listed. Use this if the store changes too fast for a snapshot.",
+    ),
+]
 
 
 @connected
@@ -63,13 +75,7 @@ def export(
         bool,
         typer.Option("--resume", help="Continue an interrupted export of this store to this file, if there is one."),
     ] = False,
-    no_snapshot: Annotated[
-        bool,
-        typer.Option(
-            "--no-snapshot",
-            help="Export each key as it is when it is listed. Use this if the store changes too fast for a snapshot.",
-        ),
-    ] = False,
+    no_snapshot: NoSnapshot = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a snapshot of keys and their values as JSON lines, which `kvctl import` can read.
@@ -102,7 +108,9 @@ def export(
 
     with connection.open() as client:
         first_page = client.page(prefix, limit=1)  # fails early if the URL is wrong
-        is_snapshot = not no_snapshot and _check_feed(client, prefix)
+        is_snapshot = not no_snapshot
+        if is_snapshot:
+            check_feed(client, prefix)
 
     if not first_page.items and first_page.cursor is None:
         if may_mean_file:
@@ -136,30 +144,24 @@ def export(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _check_feed(client: Client, prefix: str) -> bool:
-    """Return True unless the store has no change feed that works. In that case, say why the export is no snapshot.
-
-    Raises:
-        SettingsError: a proxy hides the feed.
-    """
+def check_feed(client: Client, prefix: str) -> None:
+    """Raise SettingsError if the change feed, which a snapshot needs, does not work."""
     try:
         client.changes(prefix)
     except UnsupportedError:
         reason = "the store has no change log"
-    except UnreadableValueError as error:  # an export can still save the keys of a damaged store
+    except UnreadableValueError as error:
         reason = f"the change log cannot be read: {error}"
     except (RequestError, UnavailableError) as error:
         if isinstance(error, UnavailableError) and error.status not in _NOT_ROUTED:
-            return True  # the export itself waits longer for a busy node
-        raise SettingsError(
-            "the export would not be a snapshot, because a proxy does not pass /changes on to the node. Correct the"
-            " proxy, or add --no-snapshot if the keys may be from different moments"
-        ) from None
+            return  # the snapshot itself waits longer for a busy node
+        reason = "a proxy does not pass /changes on to the node"
     else:
-        return True
+        return
 
-    print_message(f"warning: this export is not a snapshot, because {reason}")
-    return False
+    raise SettingsError(
+        f"cannot make a snapshot, because {reason}. If the keys may be from different moments, add --no-snapshot"
+    )
 
 
 def _format_export_summary(summary: ExportSummary) -> str:
@@ -295,10 +297,10 @@ def import_keys(
     if summary.failed:
         reasons = f"the reasons. The first is: {importer.first_reason}" if importer.first_reason else "the reasons"
         print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with {reasons}")
-    is_partial = file.endswith(".part")
-    if is_partial:
-        print_message(f"{file} is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`")
-    _exit_unless_complete(summary, has_failed=is_partial)
+    gap = _INCOMPLETE_EXPORTS.get(Path(file).suffix)
+    if gap:
+        print_message(f"{file} {gap}")
+    _exit_unless_complete(summary, has_failed=bool(gap))
 
 
 def _exit_unless_complete(summary: ImportSummary, *, has_failed: bool = False) -> None:
@@ -336,12 +338,11 @@ def _import_redis(
         # The number of keys is both the count that is shown and the position of the bar.
         update_progress(done, done)
 
-    with closing(RedisConnection(url)) as redis:
+    with closing(RedisConnection(url, connection.token)) as redis:
         limits = _fetch_limits(connection, required=dry_run)
         max_value_bytes = limits.max_value_bytes if limits else LARGEST_VALUE_BYTES
         reader = RedisReader(redis, pattern=pattern, prefix=prefix, raw=raw, max_value_bytes=max_value_bytes)
-        for warning in reader.check_server():
-            print_message(f"warning: {warning}")
+        reader.check_server()
         if raw and not re.search(r"[0-9]/$", prefix):
             print_message(f"warning: Redis clients need a prefix such as --prefix redis/{redis.database}/")
 

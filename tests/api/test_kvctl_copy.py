@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvcore.client import Client
+from kvcore.client import Client, Increment
 from tests.api.calls import Endpoint
 from tests.support.kvctl import kvctl
 from tests.support.tokens import hash_token, new_token
@@ -105,6 +105,42 @@ def test_writes_during_a_move_are_not_lost(kv: Client, key: str, monkeypatch: py
     assert result.exit_code == 1, result.output
     assert "during the move" in result.stderr
     assert read(kv, key) == {"/a/0": 0, "/b/1": "new", "/b/3": 3}
+
+
+def test_a_copy_of_a_prefix_shows_one_moment(kv: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Money moves from the first account to the last, once during the listing and once between the writes."""
+    write(kv, f"{key}/a/", {f"{number:03}": 100 for number in range(300)})
+    transaction, page = Client.transaction, Client.page
+
+    def pay() -> None:
+        transaction(kv, [Increment(f"{key}/a/000", -1), Increment(f"{key}/a/299", 1)])
+
+    def list_and_pay(client: Client, *arguments: Any, **options: Any) -> object:
+        result = page(client, *arguments, **options)
+        pay()
+        return result
+
+    before_transactions(monkeypatch, pay)
+    with monkeypatch.context() as patch:
+        patch.setattr("kvcore.cli.transfer.export_reader._PAGE_KEYS", 200)
+        patch.setattr(Client, "page", list_and_pay)
+        assert kvctl("cp", "--prefix", f"{key}/a/", f"{key}/b/").stdout == "copied 300\n"
+    assert sum(read(kv, f"{key}/b/").values()) == 30_000
+
+
+def test_a_copy_of_a_prefix_is_exact(kv: Client, key: str) -> None:
+    """The values pass through the lines of an export, and keep their bytes, media types and expiries."""
+    values = {"1": b" 1.0\n", "2": '"\u2028"'.encode(), "3": b'{"a":  1.10e4}', "4": b"null"}
+    for name, data in values.items():
+        kv.put(f"{key}/a/{name}", data, media_type="application/json", ttl_s=3600)
+    kv.put(f"{key}/a/5", b"", media_type="image/png")
+
+    def get_all(prefix: str) -> list[object]:
+        stored = kv.get_many([f"{key}/{prefix}/{name}" for name in "12345"], from_store=True)
+        return [replace(value, version="") for value in stored.values()]
+
+    assert kvctl("cp", "--prefix", f"{key}/a/", f"{key}/b/").stdout == "copied 5\n"
+    assert get_all("b") == get_all("a")
 
 
 def test_a_key_that_keeps_changing_stays(kv: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -123,6 +123,34 @@ def test_a_token_of_kvcore_is_not_sent_to_redis(source: Any, target: Target, var
     target.run(source, **variables)
 
 
+@pytest.mark.parametrize(
+    ("credentials", "password"),
+    [("", "opaque"), ("", " kvc_" + "a" * 40), (":opaque@", ""), (f"kvc_{'a' * 40}@", ""), (f"kvc_{'a' * 40}:x@", "")],
+)
+def test_a_token_is_not_sent_on_another_path(
+    source: Any, target: Target, tmp_path: Path, credentials: str, password: str
+) -> None:
+    """It is in the URL, or only the token file shows that it is a token."""
+    (tmp_path / "token").write_text("opaque")
+    source.acl_log_reset()
+    url = f"redis://{credentials}{source.address}"
+    result = target.run(url, "--token-file", str(tmp_path / "token"), code=1, REDISCLI_AUTH=password)
+    assert "has a token of kvcore" in result.stderr
+    assert source.acl_log() == []
+
+
+def test_other_databases_stay_behind_only_if_the_url_names_one(source: Any, target: Target) -> None:
+    """A URL without a number may be meant for the whole server."""
+    source.set("a", 1)
+    source.swapdb(0, 2)
+    source.set("b", 1)
+    assert "database 2" in target.run(source, code=1).stderr
+    assert target.read() == {}
+
+    target.run(f"redis://:{PASSWORD}@{source.address}/0")
+    assert list(target.read()) == ["b"]
+
+
 def test_values_and_expiry_times_arrive(source: Any, target: Target) -> None:
     """JSON keeps its bytes, and what a node would refuse as JSON becomes text."""
     documents = ["41", "-0", "1.10", "9" * 30, "null", '"a"', ' {"a": 1}\n', "[" * 62 + "]" * 62]
@@ -360,9 +388,11 @@ def test_a_cluster_is_refused_but_its_rdb_file_works(target: Target, tmp_path: P
     assert target.read() == {}
 
     with running_redis(tmp_path, "--replicaof", HOST, 1) as replica:
-        assert "no link to its master" in target.run(replica).stderr
+        assert "no link to its master" in target.run(replica, code=1).stderr
         replica.execute_command("ACL", "SETUSER", "default", "-info")
-        assert "cannot tell whether this replica is current" in target.run(replica).stderr
+        assert "cannot tell whether this replica is current" in target.run(replica, code=1).stderr
+        replica.replicaof("NO", "ONE")
+        target.run(replica)
     assert list(target.read()) == ["a"]
 
 

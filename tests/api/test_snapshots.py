@@ -238,43 +238,34 @@ def test_an_export_can_do_without_a_snapshot(embedded: NodeProcess, key: str, tm
     assert "/changes" not in paths
 
 
+@pytest.mark.parametrize("command", ["export ~/a/", "cp --prefix ~/a/ ~/b/"])
 @pytest.mark.parametrize(
     ("response", "reason"),
     [
         (problem(501, "unsupported"), "the store has no change log"),
         (problem(500, "unreadable-value"), "the change log cannot be read"),
+        (httpx.Response(403), "a proxy"),
+        pytest.param(httpx.Response(404), "a proxy", marks=pytest.mark.slow),
     ],
 )
-def test_an_export_without_a_feed_says_so(
-    embedded: NodeProcess, key: str, response: httpx.Response, reason: str
+def test_a_transfer_without_a_feed_needs_permission(
+    embedded: NodeProcess, key: str, command: str, response: httpx.Response, reason: str
 ) -> None:
-    """It still has all keys."""
+    """Otherwise a backup could have a part of a transaction, and its job would not notice."""
 
     def hide_feed(request: httpx.Request, forward: Forward) -> httpx.Response:
         return response if request.url.path == "/changes" else forward()
 
     with intercepting_proxy(embedded.url, hide_feed) as url, Client(url) as client:
-        client.put(f"{key}/a", 1)
-        result = kvctl("export", f"{key}/", "--url", url)
+        client.put(f"{key}/a/1", 1)
+        arguments = [*(word.replace("~", key) for word in command.split()), "--url", url]
+        refused, allowed = kvctl(*arguments), kvctl(*arguments, "--no-snapshot")
 
-    assert result.exit_code == 0
-    assert parse(result.stdout_bytes) == [(f"{key}/a", 1)]
-    assert result.stderr.count(f"not a snapshot, because {reason}") == 1
-
-
-@pytest.mark.parametrize("status", [403, pytest.param(404, marks=pytest.mark.slow)])
-def test_an_export_through_a_proxy_that_hides_the_feed_fails(embedded: NodeProcess, key: str, status: int) -> None:
-    """Otherwise a backup could have a part of a transaction, and its job would not notice."""
-
-    def hide_feed(request: httpx.Request, forward: Forward) -> httpx.Response:
-        return httpx.Response(status) if request.url.path == "/changes" else forward()
-
-    with intercepting_proxy(embedded.url, hide_feed) as url, Client(url) as client:
-        client.put(key, 1)
-        result = kvctl("export", key, "--url", url)
-
-    assert (result.exit_code, result.stdout) == (1, "")
-    assert "--no-snapshot" in result.stderr
+    assert (refused.exit_code, refused.stdout) == (1, "")
+    assert reason in refused.stderr
+    assert "--no-snapshot" in refused.stderr
+    assert allowed.exit_code == 0
+    assert "copied 1" in allowed.output or "exported 1 keys" in allowed.output
 
 
 @pytest.mark.slow

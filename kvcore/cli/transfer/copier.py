@@ -5,12 +5,15 @@ the store has each value under exactly one of its two names, and the same move c
 
 The delete requires the version that was copied. Otherwise a write between the read and the transaction would be lost:
 kvctl reads `a = 1`, a client writes `a = 2`, and kvctl stores `b = 1` and deletes `a`.
+
+A copy of a prefix has no such condition, so it reads an export, which is a snapshot, and never the keys themselves.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from kvcore.cli.transfer.entries import decode_line
 from kvcore.cli.transfer.request_size import count_bytes, create_request_size
 from kvcore.client import Client, Delete, Get, Put, Value
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, UnsupportedError
@@ -42,21 +45,32 @@ class Copier:
         """Copy or move the key `source`."""
         return dict(self._copy([self.source]))[self.source]
 
-    def copy_prefix(self) -> Iterator[tuple[str, Outcome]]:
-        """Copy or move all keys that begin with `source`, and yield each key with its outcome."""
-        group: list[str] = []
+    def move_prefix(self) -> Iterator[tuple[str, Outcome]]:
+        """Move all keys that begin with `source`, and yield each key with its outcome."""
+        keys = ((item.key, count_bytes(item.key, item.size_bytes)) for item in self.client.keys(self.source))
+        for group in self._group(keys):
+            yield from self._copy(group)
+
+    def copy_export(self, chunks: Iterable[bytes]) -> Iterator[tuple[str, Outcome]]:
+        """Copy the keys in the chunks of an export of `source`, and yield each key with its outcome."""
+        entries = (decode_line(line) for chunk in chunks for line in chunk.splitlines())
+        for group in self._group(((key, value), count_bytes(key, len(value.data))) for key, value in entries):
+            yield from self._commit(dict(group), reads=1)
+
+    def _group[T](self, sized_items: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+        """Divide items, each given with its bytes, into groups that fit into a transaction."""
+        group: list[T] = []
         group_bytes = 0
-        for item in self.client.keys(self.source):
-            item_bytes = count_bytes(item.key, item.size_bytes)
+        for item, item_bytes in sized_items:
             if len(group) == _MAX_GROUP_KEYS or group_bytes + item_bytes > self._group_size.limit:
-                yield from self._copy(group)
+                yield group
                 group = []
                 group_bytes = 0
 
-            group.append(item.key)
+            group.append(item)
             group_bytes += item_bytes
 
-        yield from self._copy(group)
+        yield group
 
     def _copy(self, keys: list[str], reads: int = 0) -> Iterator[tuple[str, Outcome]]:
         """Read and copy the keys, and yield each with its outcome. `reads` is how often they were read before."""

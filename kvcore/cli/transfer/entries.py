@@ -116,6 +116,13 @@ def encode_line(key: str, value: Value) -> bytes:
     return _encode(line) + b"\n"
 
 
+def decode_line(line: bytes) -> tuple[str, Value]:
+    """Return the key and the value that `encode_line` has encoded."""
+    item = _line_to_item(_decode(line))
+    value = Value(data=item.value, media_type=item.media_type, version=item.version or "", expires_at=item.expires_at)
+    return item.key, value
+
+
 def parse_item(entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0) -> ImportItem | None:
     """Return the key in an entry, or None for a folder of Consul.
 

@@ -207,8 +207,8 @@ def _report_unreadable(key: str, error: UnreadableValueError | KeyTooLongError) 
     """Name a key on stderr, and return its state. A later change of the key can still make it readable."""
     reason = str(error)
     if isinstance(error, KeyTooLongError):
-        reason = f"{key[:200]!r}: {error}. To export it, raise limits.max_key_bytes"
-    print_message(f"not exported: {reason}")
+        reason = f"{key[:200]!r}: {error}. To read it, raise limits.max_key_bytes"
+    print_message(f"left out: {reason}")
     return ChangedKey(key, None, is_unreadable=True)
 
 

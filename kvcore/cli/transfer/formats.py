@@ -1,14 +1,20 @@
-"""What an entry means if only its neighbours can tell. The first entries of a file decide that."""
+"""What an entry means if only its neighbours can tell. The first entries of a file decide that.
 
-from collections.abc import Iterator
+The values of etcd and Consul are base64, but no member says so, and words such as "test" are valid base64 too. So an
+import decodes a file only if it has the form that these programs write. If a program such as jq has changed that form,
+the file must also decode to text, which words rarely do. Any other file with their members is refused.
+"""
+
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.cli.transfer.entries import has_text, is_from_etcd, may_be_from_consul, read_members
-from kvcore.cli.transfer.reader import Record
+from kvcore.cli.transfer.entries import Members, has_text, is_from_etcd, may_be_from_consul, read_members
+from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.errors import SettingsError
+from kvcore.wire.decoding import json_decoder
 
 _FIRST_RECORDS: Final = 1000
 _FIRST_CHARS: Final = 2 << 20
@@ -21,18 +27,24 @@ _UNLIKE_CONSUL: Final = (
     "the other entries are from Consul, whose values are base64, but this one has a member that Consul does not know."
     " Remove that member, or say what the value is with the member 'base64'"
 )
-_MIXED_FLAGS: Final = (
-    "only some entries have the member 'flags', which marks the base64 values of Consul. If the values are base64, add"
-    ' "flags": 0 to all entries. Otherwise remove that member'
+_UNCLEAR_FLAGS: Final = (
+    "the member 'flags' may mean that the value is base64, but this file is not as `consul kv export` writes it. Add"
+    " \"base64\": true or false to each entry, as `jq -c '.base64 = false'` does, or `'.[].base64 = false'` for an array"
 )
+_UNCLEAR_REVISIONS: Final = (
+    "the member 'create_revision' or 'mod_revision' may mean that the key and the value are base64, but this file is not"
+    " as `etcdctl get -w json` writes it. Import that output, or remove these members if nothing is base64"
+)
+_CONSUL_START: Final = '{\n\t\t"key": '
 
 
-def settle_format(records: Iterator[Record]) -> Iterator[Record]:
-    """Return the records, each with all that it needs to be understood alone, as in a file of failed entries.
+def read_settled_records(source: Source) -> Iterator[Record]:
+    """Return the records of a file, each with all that it needs to be understood alone, as in a file of failed entries.
 
     Raises:
         SettingsError: the file lacks its values, or it is unclear whether they are base64.
     """
+    records = read_records(source)
     first = _read_first(records)
     entries = [read_members(record.text) for record in first]
     records = chain(iter(first), records)  # an iterator lets go of its list at the end
@@ -41,15 +53,41 @@ def settle_format(records: Iterator[Record]) -> Iterator[Record]:
     from_etcd = [members for members in entries if is_from_etcd(members)]
     if from_etcd and not any("value" in members for members in from_etcd):
         raise SettingsError(_KEYS_ONLY)
+    if source.form != "etcd" and not _decode_to_text(from_etcd, ("key", "value")):
+        raise SettingsError(f"entry {first[entries.index(from_etcd[0])].number}: {_UNCLEAR_REVISIONS}")
 
     # Without `flags`, an entry of Consul looks like any other key with a text.
-    has_flags = ["flags" in members and may_be_from_consul(members) for members in entries if has_text(members)]
-    with_flags, without_flags = has_flags.count(True), has_flags.count(False)
-    if 0 < with_flags < without_flags:
-        raise SettingsError(_MIXED_FLAGS)
-    if with_flags:
-        return map(_add_flags, records)
-    return map(_refuse_flags, records) if without_flags else records
+    texts = [members for members in entries if has_text(members)]
+    flagged = [members for members in texts if "flags" in members and may_be_from_consul(members)]
+    if not flagged:
+        return map(_refuse_flags, records)
+
+    record = first[entries.index(flagged[0])]
+    has_order = source.form == "array" and list(flagged[0])[:3] == ["key", "flags", "value"]
+    is_export = has_order and (record.text.startswith(_CONSUL_START) or _decode_to_text(flagged, ("value",)))
+    is_from_api = "lockindex" in flagged[0]
+    if 2 * len(flagged) < len(texts) or not (is_export or is_from_api):
+        raise SettingsError(f"entry {record.number}: {_UNCLEAR_FLAGS}")
+    return map(_add_flags, records)
+
+
+def check_again(record: Record, reason: str) -> Record:
+    """Return an entry that has failed for `reason`, with its problem if its former neighbours still make it unclear."""
+    if reason == _UNCLEAR_FLAGS:
+        return _refuse_flags(record)
+    return _add_flags(record) if reason == _UNLIKE_CONSUL else record
+
+
+def _decode_to_text(entries: Iterable[Members], names: tuple[str, ...]) -> bool:
+    """Return True if these members of all entries are missing, null, or the base64 of UTF-8."""
+    decode = json_decoder(bytes | None).decode
+    try:
+        for members in entries:
+            for name in names:
+                (decode(members.get(name, b"null")) or b"").decode()
+    except ValueError:
+        return False
+    return True
 
 
 def _read_first(records: Iterator[Record]) -> list[Record]:
@@ -76,4 +114,4 @@ def _refuse_flags(record: Record) -> Record:
     if '"flags"' not in record.text:  # spares nearly all entries a second parsing
         return record
     members = read_members(record.text)
-    return replace(record, problem=_MIXED_FLAGS) if "flags" in members and may_be_from_consul(members) else record
+    return replace(record, problem=_UNCLEAR_FLAGS) if "flags" in members and may_be_from_consul(members) else record

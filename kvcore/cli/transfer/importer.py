@@ -20,8 +20,8 @@ import msgspec
 from kvcore.cli._output import print_message
 from kvcore.cli.files import fsync_path, is_stream, open_to_append, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, NoEntryError, parse_item
-from kvcore.cli.transfer.formats import settle_format
-from kvcore.cli.transfer.reader import Record, Source, read_records
+from kvcore.cli.transfer.formats import check_again, read_settled_records
+from kvcore.cli.transfer.reader import Record, Source
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.cli.transfer.writer import BatchWriter, Result
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, without_frames
@@ -261,7 +261,7 @@ class Importer:
         """Yield the entries that were not imported before."""
         batch: Batch[Record] = []
         chars = 0
-        for record in islice(settle_format(read_records(self._source)), self._resume_offset, None):
+        for record in islice(read_settled_records(self._source), self._resume_offset, None):
             if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
                 yield batch
                 batch = []
@@ -379,4 +379,4 @@ def _unwrap_failed_entry(record: Record) -> Record:
         failed = convert(json.loads(record.text), FailedEntry)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         return Record(record.number, record.text, str(error))
-    return Record(failed.failed_line, failed.line, prefix=failed.prefix)
+    return check_again(Record(failed.failed_line, failed.line, prefix=failed.prefix), failed.reason)

@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import count
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Any, Final, Self, cast
+from typing import IO, Any, Final, Literal, Self, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -97,6 +97,8 @@ class Source:
         self.path = path if path and not is_stream(path) else None
         """The path of a regular file. Stdin and pipes cannot be read again."""
         self.stat = self.path.stat() if self.path else None
+        self.form: Literal["lines", "array", "etcd"] = "lines"
+        """What holds the entries. This is known once the first record has been read."""
 
         try:
             self.text = _open_text(self._file)
@@ -163,8 +165,10 @@ def _read_any_format(source: Source) -> Iterator[Record]:
     if "\0" in start[:4]:  # as in UTF-16, whose brackets and line ends would be taken for those of UTF-8
         yield Record(1, "", NOT_UTF8)
     elif start.startswith("[") and not _BRACKETS_BEFORE_LINES.match(start):
+        source.form = "array"
         yield from _read_array(source, _ARRAY)
     elif _ETCD.match(start):
+        source.form = "etcd"
         for record in _read_array(source, _ETCD):
             yield record if record.problem or '_revision"' in record.text else replace(record, problem=_NO_REVISION)
     elif _INDENTED.match(start):

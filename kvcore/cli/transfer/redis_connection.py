@@ -19,6 +19,7 @@ _INVALID_URL: Final = (
     " special characters in the password, or put the password into REDISCLI_AUTH. For TLS, use rediss://, which can"
     f" have the parameters {', '.join(_TLS_PARAMETERS)}"
 )
+_OWN_TOKEN: Final = re.compile(r"kvc_[\w-]{30}")
 _LOGIN_ADVICE: Final = "The password comes from the URL, or else from REDISCLI_AUTH"
 _PERMISSION_ADVICE: Final = "The user needs the permissions +@read +select"
 
@@ -38,19 +39,21 @@ class RedisConnection:
     Attributes:
         name: The URL without credentials, for messages.
         database: The number of the database.
+        names_database: Whether the URL has that number.
 
     Raises:
-        SettingsError: the URL is not valid.
+        SettingsError: the URL is not valid, or a credential is a token of kvcore, such as kvctl's own `token`.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, token: str | None) -> None:
         try:
-            self.name, connection_class, options = _parse_url(url)
+            self.name, connection_class, options = _parse_url(url, token)
             # Servers before Redis 6 speak only protocol 2.
             self._connection = connection_class(**options, protocol=2, socket_connect_timeout=10, socket_timeout=30)
         except ValueError, redis.RedisError:
             raise SettingsError(_INVALID_URL) from None  # the error could quote a part of the password
         self.database: int = options["db"]
+        self.names_database = bool(re.search(r"^(?!unix).*/\d+/?($|\?)|[?&]db=", url))
 
     def run(self, commands: Iterable[tuple[object, ...]]) -> list[Any]:
         """Send commands as one pipeline, and return the raw reply or the `ReplyError` of each.
@@ -93,7 +96,7 @@ class RedisConnection:
         return f"cannot read from {self.name}: {reason}"
 
 
-def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
+def _parse_url(url: str, token: str | None) -> tuple[str, Any, dict[str, Any]]:
     """Return the URL without credentials, the class of its connection, and the options for that class.
 
     redis-py's parser is too lenient: it takes an invalid database for database 0, and a part of a password with an
@@ -111,7 +114,12 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
         raise ValueError
 
     username = options.get("username") or unquote(parts.username or "")
-    password = options.get("password") or unquote(parts.password or "") or _read_password_variable()
+    password = options.get("password") or unquote(parts.password or "")
+    # A URL may have a JSON Web Token that is not kvctl's own, because some managed servers take one as the password.
+    if any(_OWN_TOKEN.search(text) or text == token for text in (username, password)):
+        raise SettingsError("the URL has a token of kvcore, which the import would send to this Redis. Remove it")
+
+    password = password or _read_password_variable(token)
     if not password and parts.password is None:
         username, password = "", username  # as in redis-cli, "text" in redis://text@host is the password
     register_secrets(Secret(password or ""))
@@ -134,10 +142,10 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
     return url_without_credentials, redis.SSLConnection if uses_tls else redis.Connection, options
 
 
-def _read_password_variable() -> str | None:
+def _read_password_variable(token: str | None) -> str | None:
     """Return REDISCLI_AUTH, unless it is a token: a user of kvcore's Redis port has their token in that variable."""
     password = os.environ.get("REDISCLI_AUTH")
-    if password and (TOKEN_PATTERN.match(password) or password == os.environ.get(TOKEN_VARIABLE)):
+    if password and (TOKEN_PATTERN.search(password) or password.strip() in (token, os.environ.get(TOKEN_VARIABLE))):
         raise SettingsError(
             "REDISCLI_AUTH has a token of kvcore, which the import would send to this Redis. Unset the variable, or"
             " put the password of this Redis into it or into the URL"

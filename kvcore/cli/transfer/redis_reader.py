@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvcore.cli._output import print_message
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem
 from kvcore.cli.transfer.importer import Batch
 from kvcore.cli.transfer.redis_connection import RedisConnection, ReplyError
@@ -60,8 +61,8 @@ class RedisReader:
         self._has_field_ttls = True  # from Redis 7.4 and Valkey 9 on
         self.skipped_types: Counter[str] = Counter()
 
-    def check_server(self) -> list[str]:
-        """Refuse a server that does not have all keys. Return warnings about data that the import will miss."""
+    def check_server(self) -> None:
+        """Refuse a server that may not have all keys, or that has several databases of which the URL names none."""
         # A read-only user may not call INFO, and servers before Redis 6 have neither users nor HELLO.
         info, hello = self._redis.run([("INFO",), ("HELLO", 2)])
         text = "" if isinstance(info, ReplyError) else info.decode(errors="replace")
@@ -77,18 +78,17 @@ class RedisReader:
                 " save an RDB file with `redis-cli --rdb`, load that file into a temporary Redis, and import from there"
             )
 
-        warnings = []
-        database = f"db{self._redis.database}"
-        # INFO has a line such as "db0:keys=5,..." for each database that has keys.
-        databases = [name for name in info_fields if re.fullmatch(r"db\d+", name)]
-        other_databases = [f"database {name.removeprefix('db')}" for name in databases if name != database]
-        if other_databases:
-            warnings.append(
-                f"this reads database {self._redis.database}, but not the keys in {', '.join(other_databases)}"
-            )
         if hello_fields.get(b"role") == b"replica" or info_fields.get("role") == "slave":
-            warnings += _check_replica(info_fields)
-        return warnings
+            _check_replica(info_fields)
+
+        # INFO has a line such as "db0:keys=5,..." for each database that has keys.
+        numbers = [name.removeprefix("db") for name in info_fields if re.fullmatch(r"db\d+", name)]
+        others = ", ".join(f"database {number}" for number in numbers if int(number) != self._redis.database)
+        if others:
+            scope = f"this reads database {self._redis.database}, but not the keys in {others}"
+            if not self._redis.names_database:
+                raise SettingsError(f"{scope}. Import each database by its number: add ?db=0 to the URL, and so on")
+            print_message(scope)
 
     def count_keys(self) -> int | None:
         """Return how many keys there are to read, or None if that is not known."""
@@ -284,8 +284,8 @@ class RedisReader:
         return quoted, JSON
 
 
-def _check_replica(info_fields: dict[str, str]) -> list[str]:
-    """Return a warning unless INFO shows that a replica follows its master."""
+def _check_replica(info_fields: dict[str, str]) -> None:
+    """Raise SettingsError unless INFO shows that a replica follows its master."""
     link = info_fields.get("master_link_status")
     silence_s = int(info_fields.get("master_last_io_seconds_ago", 0))
 
@@ -296,8 +296,11 @@ def _check_replica(info_fields: dict[str, str]) -> list[str]:
     elif silence_s > _MAX_MASTER_SILENCE_S:
         problem = f"this replica has not heard from its master for {silence_s} s"
     else:
-        return []
-    return [f"{problem}, so keys may be old or missing"]
+        return
+    raise SettingsError(
+        f"{problem}, so keys may be old or missing. Import from the master. If the master is gone for good, first make"
+        " this replica a master with REPLICAOF NO ONE"
+    )
 
 
 def _field_ttl_error(field: bytes) -> RequestError:

@@ -280,7 +280,7 @@ def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
 def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
     """An element that cannot be read affects no other, and what kvcore does not have is counted."""
     bad = b'{"key":1,"value":""},{"key":"x","value":"?","flags":0},"text",7'
-    data = b'[{"key":"a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
+    data = b'[{\n\t\t"key": "a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
     summary = run(data, prefix="consul/")
     assert summary.written == 2
     assert summary.dropped == {"flags": 1}

@@ -125,6 +125,69 @@ def test_a_lone_entry_with_flags_is_not_guessed_at(node: MemoryNode, others: int
     assert set(get_values(node).values()) <= {b'"text"'}
 
 
+@pytest.mark.parametrize(
+    ("text", "member"),
+    [
+        ('{"key": "a", "value": "test", "flags": 0}\n{"key": "b", "value": "blue", "flags": 2}', "flags"),
+        ('{"key": "a", "flags": 0, "value": "dGVh"}', "flags"),
+        ('[{"key": "a", "value": "dGVh", "flags": 0}]', "flags"),
+        ('[{"key": "a", "flags": 0, "value": "test"}]', "flags"),
+        ('[{"key": "a", "flags": 0, "value": "city"}, {"key": "b", "flags": 0, "value": "a town"}]', "flags"),
+        ('{"key": "city", "value": "test", "mod_revision": 3}', "mod_revision"),
+        ('[{"key": "city", "value": "", "mod_revision": 3}, {"key": "a", "value": "", "mod_revision": 4}]', "revision"),
+    ],
+)
+def test_a_file_that_only_resembles_an_export_is_not_decoded(node: MemoryNode, text: str, member: str) -> None:
+    """Words such as "test" and "city" are valid base64."""
+    result = kvctl("import", "-", stdin=text.encode())
+
+    assert result.exit_code == 1
+    assert member in result.stderr
+    assert node.entries == {}
+
+
+@pytest.mark.parametrize(("is_base64", "value"), [(True, b"tea"), (False, b'"dGVh"')])
+def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, value: bytes) -> None:
+    """The refusal advises it."""
+    assert run({"key": "a", "value": "dGVh", "flags": 0, "base64": is_base64}).exit_code == 0
+    assert get_values(node) == {"a": value}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        json.dumps([{"key": "a", "flags": 0, "value": "test"}], indent="\t"),
+        json.dumps([{"key": "a", "flags": 0, "value": "test"}], indent="\t").replace("\n", "\r\n"),
+        json.dumps({"LockIndex": 0, "Key": "a", "Flags": 0, "Value": "test", "CreateIndex": 5, "ModifyIndex": 5}),
+        json.dumps(ETCD | {"kvs": [ETCD_KEY | {"value": "test"}]}),
+    ],
+    ids=["consul", "consul with CRLF", "consul API", "etcd"],
+)
+def test_a_real_export_may_have_any_bytes(node: MemoryNode, text: str) -> None:
+    """Its form shows where it is from."""
+    assert kvctl("import", "-", stdin=text.encode()).exit_code == 0
+    assert get_values(node) == {"a": b"\xb5\xeb-"}
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [[{"key": "k", "value": "text"}] * 1000 + CONSUL, [CONSUL[0] | {"key": "k"}, CONSUL[0] | {"note": "x"}]],
+    ids=["among plain entries", "among those of Consul"],
+)
+def test_a_doubtful_entry_fails_again_until_it_is_corrected(node: MemoryNode, entries: list[object]) -> None:
+    """The file of failed entries lacks the neighbours that have raised the doubt."""
+    assert run(entries).exit_code == 1
+    assert kvctl("import", "stdin.failed.jsonl").exit_code == 1
+    assert "a" not in node.entries
+
+
+def test_an_export_that_lacks_values_is_not_imported_with_success(node: MemoryNode) -> None:
+    """Its name says that it is incomplete. The keys that it has are written."""
+    Path("keys.incomplete").write_text('{"key": "a", "value": 1}')
+    assert kvctl("import", "keys.incomplete").exit_code == 1
+    assert list(node.entries) == ["a"]
+
+
 @pytest.mark.parametrize("members", [{"flags": "0"}, {"flags": 0.0}, {"flags": 0, "note": "x"}, {"note": "x"}], ids=str)
 def test_an_edited_entry_of_consul_is_never_stored_as_base64(node: MemoryNode, members: dict[str, Any]) -> None:
     """It fails alone."""
