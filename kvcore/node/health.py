@@ -15,6 +15,8 @@ from kvcore.backends.factory import Kind
 from kvcore.backends.identity import STORE_UNKNOWN
 from kvcore.errors import UnavailableError
 from kvcore.model import Limits
+from kvcore.node.auth.authentication import is_open_by_default
+from kvcore.node.auth.open_access import OpenAccessCheck
 from kvcore.node.cluster.causes import WAITING_FOR_WORKERS, find_tier_problems
 from kvcore.node.components import Components
 from kvcore.node.lifespans.runner import Lifespan
@@ -73,6 +75,7 @@ class HealthCheck:
         self._invalidator = components.cache.invalidator
         self._pins = components.cache.pins
         self._token_store = components.token_store
+        self._open_access = OpenAccessCheck(self._tiers["store"])
         self._tasks = components.tasks
         self._migration = components.migration
         self._identity = components.identity
@@ -106,7 +109,7 @@ class HealthCheck:
         gate = self._tiers["store"].gate
         may_serve = await self._dependencies.check() if "store" in usable else not gate.is_refused
         gate_problem = "" if may_serve else gate.problem
-        token_problem = await self._check_stored_tokens() if "store" in usable and may_serve else ""
+        token_problem = await self._check_tokens() if "store" in usable and may_serve else ""
         is_waiting = bool(backlog_error) and "queue" in tried and tried["store"].status == "up" and not gate.problem
         self._waiting_gauge.set(is_waiting)
 
@@ -126,6 +129,7 @@ class HealthCheck:
         file_problem = _BROKEN_FILE if count_broken_files(self._resolved) else ""
         own_problems = [
             gate_problem,
+            self._open_access.problem,
             self._process.detail,
             self._process.memory.problem,
             self._tasks.problem,
@@ -186,8 +190,10 @@ class HealthCheck:
             return str(error)
         return ""
 
-    async def _check_stored_tokens(self) -> str:
-        """Return the problem of the stored tokens, or "". If they were never read, try that first."""
+    async def _check_tokens(self) -> str:
+        """Return the problem of the stored tokens, or "". On a node without tokens, update `_open_access` instead."""
+        if self._process.role == "node" and is_open_by_default(self._resolved):
+            await self._open_access.refresh()
         if self._token_store is None:
             return ""
 

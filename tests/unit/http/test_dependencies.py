@@ -235,6 +235,31 @@ async def test_a_running_node_is_not_stopped(tokens: dict[str, str]) -> None:
         assert (await http.put("/kv/a", content=b"1")).status_code == 200
 
 
+@pytest.mark.parametrize("evidence", ["record", "stored tokens"])
+async def test_an_open_node_reports_that_its_store_has_got_tokens(
+    tokens: dict[str, str], store: FakeStore, reports: ReportKeeper, evidence: str
+) -> None:
+    """The status of the other node says so too. A node that has given the tokens up has no problem."""
+    async with serve({}) as (node, _):
+        assert (await node.health()).status == "healthy"
+
+        async with serve(tokens) as (_, http):
+            if evidence == "stored tokens":
+                (await http.post("/admin/tokens", json={"name": "shop", "scopes": ["read"]})).raise_for_status()
+            await asyncio.sleep(20)
+            assert "asks for no token" in (await http.get("/admin/cluster")).text
+        if evidence == "stored tokens":
+            del store.entries[DEPENDENCY_ROWS + "tokens"]
+
+        health = await node.health()
+        assert health.status == "degraded"
+        assert "auth.file" in health.problems[0]
+
+        async with serve({"auth.mode": "none"}) as (other, _):
+            assert (await other.health()).status == "healthy"
+        assert ((await node.health()).status == "healthy") is (evidence == "record")
+
+
 async def test_a_worker_needs_no_tokens(tokens: dict[str, str]) -> None:
     """Nor does its `auth.mode` give up the tokens of the nodes."""
     await start(tokens | QUEUE)
