@@ -66,7 +66,11 @@ install_extras() {
     echo "$fingerprint" >"$stamp-$1"
 }
 
-if ! has_extras embedded,deploy; then
+if has_extras embedded,deploy; then
+    require_former_plugins "$venv"
+else
+    ensure_venv "$venv"
+    require_former_plugins "$venv"
     install_extras embedded,deploy "into $venv, which takes about a minute"
     [ -e "$here/kvcore/http/static/codemirror" ] ||
         echo "start.sh: npm is missing or failed, so the console edits in a plain text area: see docs/start/install.md" >&2

@@ -221,6 +221,34 @@ repair_venv() {
     create_venv "$1"
 }
 
+# Stop if the environment $1 lacks a plugin that it had under another version of Python, or before advise_new_venv.
+# A plugin may protect the keys, so the node must not start without it. The old metadata stays, and stops each start.
+require_former_plugins() {
+    lost=$("$1/bin/python" -I - "$1" <<'END'
+import glob, shlex, sys
+from importlib.metadata import Distribution, distributions
+
+environment = sys.argv[1]
+lost = {}
+for folder in (environment, f"{environment}.old"):
+    for record in sorted(glob.glob(f"{glob.escape(folder)}/lib/python3*/site-packages/*.dist-info/entry_points.txt")):
+        path = record.removesuffix("/entry_points.txt")
+        old = Distribution.at(path)
+        if "[kvcore.plugins]" in old.read_text("entry_points.txt") and old.name != "kvcore":
+            if not any(distributions(name=old.name)):
+                lost[path] = old.name
+
+if lost:
+    print(
+        f"{environment} lacks plugins that it had before: {', '.join(sorted(set(lost.values())))}. In the clone, install",
+        f"each again with: {shlex.quote(sys.executable)} -m pip install -e . /path/to/plugin.",
+        f"To start without them, run: rm -r {shlex.join(lost)}",
+    )
+END
+    ) || fail "cannot check the plugins of $1, see above"
+    [ -z "$lost" ] || fail "$lost"
+}
+
 # Succeed if the environment $1 has kvcore from this clone, and all of $2: a requirement or a dependency group.
 has_libraries() {
     # shellcheck disable=SC2154 # the caller sets $here

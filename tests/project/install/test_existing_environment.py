@@ -245,6 +245,39 @@ def test_another_version_of_python_is_reported(script: Script) -> None:
     assert script.read_warnings() == []
 
 
+def add_distribution(libraries: Path, name: str, group: str = "kvcore.plugins") -> None:
+    """Add the metadata of a package with one entry point."""
+    record = libraries / f"site-packages/{name}-1.dist-info"
+    record.mkdir(parents=True)
+    (record / "METADATA").write_text(f"Name: {name}\nVersion: 1\n")
+    (record / "entry_points.txt").write_text(f"[{group}]\n{name} = {name}\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["./start.sh", "./start.sh local"], indirect=True)
+@pytest.mark.parametrize("old", [".venv/lib/python3.10", ".venv.old/lib/python3.15"])
+def test_lost_plugins_stop_each_start(script: Script, old: str) -> None:
+    """That ends when each plugin is installed again, or given up with the command in the message."""
+    script.create_environment()
+    script.break_python()
+    libraries = script.environment.parent / old
+    for name in ("kvcore", "audit", "guard"):
+        add_distribution(libraries, name)
+    add_distribution(libraries, "black", "console_scripts")
+
+    for _ in range(2):
+        messages = script.run()
+        assert "lacks plugins that it had before: audit, guard." in messages
+        assert "pip installs" not in messages
+
+    add_distribution(script.environment / "lib" / STANDARD_LIBRARY.name, "audit")
+    messages = script.run()
+    assert "had before: guard." in messages
+
+    subprocess.run(["sh", "-c", messages.partition("run: ")[2]], check=True)
+    assert "pip installs into" in script.run()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["./start.sh", "./test.sh -e lint"], indirect=True)
 def test_the_user_setting_of_pip_is_overridden(script: Script, tmp_path: Path) -> None:
