@@ -120,6 +120,35 @@ def test_other_forms_of_a_password_are_not_repeated(line: str) -> None:
     assert not leaks(output), output
 
 
+@pytest.mark.parametrize(
+    ("query", "secret"),
+    [
+        ("token=pike", "pike"),
+        ("api-key=Perch%2F77", "Perch"),
+        ("X-Amz-Signature=carp", "carp"),
+        ("secret_key=bream", "bream"),
+        ("k=5f3a9c1e77b04d2a", "5f3a9c1e"),
+        ("0c6e1d52-8a41-4b7f-9e03-d1f2a3b4c5d6", "d1f2a3b4"),
+    ],
+)
+def test_a_credential_in_the_query_of_a_setting_is_hidden(query: str, secret: str) -> None:
+    """Its name or its look shows what it is. The other parameters stay readable."""
+    url = f"https://collector.example.com/v1/traces?region=eu&{query}&v=2"
+    output = kvctl("config", "show", "--set", "tracing.exporter=otel", "--set", f"tracing.otel.endpoint={url}").output
+
+    assert "traces?region=eu&" in output
+    assert "******&v=2" in output
+    assert secret not in output
+    assert secret not in redact(f"HTTP Request: POST {url}")
+
+
+def test_a_query_without_a_credential_is_left_alone() -> None:
+    """A file with a key is no secret, and neither is the key that a request names."""
+    url = "postgres://db/shop?sslkey=/etc/a.key&require_auth=scram-sha-256&application_name=shopfrontendeurope1"
+    register_secrets(url)
+    assert redact(f"{url} GET /kv?key=tea") == f"{url} GET /kv?key=tea"
+
+
 def test_redacting_is_cheap() -> None:
     """Clients can choose parts of a message."""
     start_s = time.process_time()
