@@ -15,11 +15,11 @@ from kvcore.backends.changelog import RecordId, StoreView, read_in_snapshot
 from kvcore.backends.factory import require
 from kvcore.backends.store import MAX_KEY_BYTES, Store
 from kvcore.model import ZERO, Entry, Mutation, Version, successor, version_at
-from kvcore.testing.requirements import needs
+from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import edge_case_keys, version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, follow_log, purge_all
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
-from kvcore.testing.waiting import cancel_midway, now_ms
+from kvcore.testing.waiting import cancel_midway, now_ms, time_limit
 
 _BYTES_PER_WRITER: Final = 20 << 20
 _LARGE_RECORD_BYTES: Final = 512 << 10
@@ -27,6 +27,7 @@ _SNAPSHOT_COMMITS: Final = 60
 _NO_SNAPSHOT: Final = (
     "the reads of a snapshot are from different moments: implement `log_snapshot` with one transaction"
 )
+_BLOCKS_WRITES: Final = "a write has failed or waited during a snapshot: `log_snapshot` must take no lock"
 
 
 @needs(Capability.CHANGES)
@@ -211,6 +212,45 @@ class ChangeLogTests(StoreFixtures):
                 assert len(set(versions)) == 1, _NO_SNAPSHOT
                 assert versions[0] >= lowest_version, "a snapshot lacks a write that had returned"
                 await asyncio.sleep(0)  # let the writer run
+
+    async def test_a_snapshot_does_not_hold_up_writes(
+        self, nodes: tuple[Store, Store], prefix: str, write: Write
+    ) -> None:
+        """A snapshot has read a key and the log. Before it ends, its own node and another node write that key."""
+        log = require(nodes[0], Capability.CHANGES)
+        try:
+            await read_in_snapshot(log, lambda _: asyncio.sleep(0))
+        except Exception:  # noqa: BLE001 - the contract allows no such reader, so a store may refuse it in any way
+            skip_without("a snapshot in which other tasks can run", "writes during a snapshot")
+
+        numbers = itertools.count(1)
+        writers: list[asyncio.Task[None]] = []
+
+        async def write_on_each_node() -> None:
+            for node in nodes:
+                await write(node, {prefix: Entry(version(next(numbers)), b"x")})
+
+        async def read_while_writing(view: StoreView) -> None:
+            await view.get([prefix])
+            ends = enumerate((await view.log_watermarks()).numbers)
+            await view.log_records([RecordId(*end) for end in ends if end[1]])
+            await asyncio.gather(*writers, return_exceptions=True)  # the store may call this function again
+            writers.append(asyncio.create_task(write_on_each_node()))
+
+            # The reads keep the snapshot from being idle. The last read fails if the server has ended the snapshot.
+            while not writers[-1].done():
+                await asyncio.wait(writers[-1:], timeout=0.005)
+                await view.get([prefix])
+            assert writers[-1].exception() is None, _BLOCKS_WRITES
+
+        await write_on_each_node()
+        try:
+            async with time_limit(self.timeout_s / 2):
+                await read_in_snapshot(log, read_while_writing)
+        except TimeoutError:
+            pytest.fail(_BLOCKS_WRITES)
+        finally:
+            await asyncio.gather(*writers, return_exceptions=True)
 
     async def test_a_snapshot_ends_if_its_reader_raises(self, store: Store, prefix: str, write: Write) -> None:
         """The exception is passed on, and later reads see later writes."""

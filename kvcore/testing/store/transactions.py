@@ -3,7 +3,7 @@
 import asyncio
 import random
 import secrets
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -32,13 +32,14 @@ from kvcore.testing.store.fixtures import (
     unique_version,
 )
 from kvcore.testing.store.model import FUTURE_MS, STORED_ENTRIES
-from kvcore.testing.waiting import cancel, now_ms, read_all, time_limit
+from kvcore.testing.waiting import cancel, eventually, now_ms, read_all, time_limit
 
 _OLD: Final = Entry(version(1), b"old")
 _NEW: Final = Entry(version(7), b"new")
 _STEPS: Final = range(12)
 """The arguments of `_pause`."""
 _MAX_CLOCK_SKEW_MS: Final = 60_000
+_MANY_RESULTS: Final = 11_000
 
 
 _Nodes = tuple[Store, Store]
@@ -388,11 +389,9 @@ class TransactionTests(StoreFixtures):
             assert [snapshot.results.get(digest, key.encode()) for digest in group] == list(map(saved.get, group))
 
     async def test_an_erasure_edits_every_saved_result(self, nodes: _Nodes, prefix: str) -> None:
-        """No edit overwrites a concurrent edit, and the results keep their expiry."""
-        if type(remove_wrappers(nodes[0])).edit_results is Store.edit_results:
-            skip_without("the method `edit_results`", "erasing values from saved results")
-
-        results = {secrets.token_bytes(16): bytes(60_000 if number < 6 else number) for number in range(40)}
+        """No edit overwrites a concurrent edit, and no result expires early."""
+        _skip_unless_edits(nodes[0])
+        results = {secrets.token_bytes(16): bytes(60_000 if number < 20 else number) for number in range(40)}
         await commit_entries(nodes[0], {}, results)
         untouched, *edited = results
 
@@ -400,9 +399,7 @@ class TransactionTests(StoreFixtures):
             def edit(digest: bytes, data: bytes) -> bytes | None:
                 return data + mark if digest in edited and mark not in data else None
 
-            position = await store.edit_results(b"", edit)
-            while position is not None:
-                position = await store.edit_results(position, edit)
+            await _edit_all(store, edit)
 
         await self.run_concurrently([append(nodes[0], b"a"), append(nodes[1], b"b")])
         await purge_all(nodes[0], version_at(1))
@@ -410,6 +407,40 @@ class TransactionTests(StoreFixtures):
         saved = (await read_snapshot(nodes[1], [prefix], list(results))).results
         assert saved[untouched] == results[untouched]
         assert all(saved[digest] in (results[digest] + b"ab", results[digest] + b"ba") for digest in edited)
+
+    async def test_an_erasure_misses_no_result_between_its_pages(self, store: Store) -> None:
+        """There are more results than a store should take in one call."""
+        _skip_unless_edits(store)
+        digests = [secrets.token_bytes(16) for _ in range(_MANY_RESULTS)]
+        for start in range(0, _MANY_RESULTS, 1000):
+            await commit_entries(store, {}, dict.fromkeys(digests[start : start + 1000], b"x"))
+
+        unseen = set(digests)
+        async with time_limit(self.timeout_s):
+            await _edit_all(store, lambda digest, _: unseen.discard(digest))
+        missed = len(unseen)
+        assert not missed, f"`edit_results` has missed {missed} results: go on right after each page, up to the last"
+
+    async def test_an_edited_result_still_expires(self, store: Store, prefix: str) -> None:
+        """An UPDATE of the data keeps the expiry, but a REPLACE of the row may not."""
+        _skip_unless_edits(store)
+        digest = secrets.token_bytes(16)
+
+        async def read_result() -> bytes | None:
+            return (await read_snapshot(store, [prefix], [digest])).results.get(digest)
+
+        async def is_purged() -> bool:
+            await purge_all(store, version_at(1))
+            return await read_result() is None
+
+        # A TTL of 0 needs no waiting. But a store need not edit a result that has expired.
+        for ttl_s in (0, 2):
+            await commit_entries(store, {}, {digest: b"x"}, ttl_s)
+            await _edit_all(store, lambda each, _: b"edited" if each == digest else None)
+            is_edited = await read_result() == b"edited"
+            await eventually(is_purged, timeout_s=ttl_s + self.timeout_s / 2, what="the expiry of an edited result")
+            if is_edited:
+                break
 
     async def test_a_purge_removes_tombstones_and_results_up_to_one_limit(self, store: Store, prefix: str) -> None:
         """The limit of a call is for all kinds of rows together."""
@@ -487,3 +518,15 @@ class TransactionTests(StoreFixtures):
         await self.assert_unavailable(
             commit_entries(unreachable, {"a": _NEW}), read_snapshot(unreachable, ["a"], read_only=True)
         )
+
+
+def _skip_unless_edits(store: Store) -> None:
+    if type(remove_wrappers(store)).edit_results is Store.edit_results:
+        skip_without("the method `edit_results`", "erasing values from saved results")
+
+
+async def _edit_all(store: Store, edit: Callable[[bytes, bytes], bytes | None]) -> None:
+    position: bytes | None = b""
+    while position is not None:
+        position = await store.edit_results(position, edit)
+        await asyncio.sleep(0)  # let a time limit end the loop, even if the store never yields

@@ -1180,7 +1180,7 @@ class _PurgesSavedResultsByTheClockOfTheNode(MemoryStore):
         return await super().purge(before, limit)
 
 
-@breaks("test_an_erasure_edits_every_saved_result")
+@breaks("test_an_erasure_edits_every_saved_result", "test_an_erasure_misses_no_result_between_its_pages")
 class _EditsOnlyTheFirstSavedResults(MemoryStore):
     async def edit_results(self, position: bytes, edit: Callable[[bytes, bytes], bytes | None]) -> None:
         for digest, data in list(self._results.items())[:10]:
