@@ -181,6 +181,15 @@ def test_a_doubtful_entry_fails_again_until_it_is_corrected(node: MemoryNode, en
     assert "a" not in node.entries
 
 
+@pytest.mark.usefixtures("node")
+def test_an_empty_input_is_no_success() -> None:
+    """A failed export leaves an empty file or pipe. An empty array says that there are no keys."""
+    result = kvctl("import", "-", stdin=b"")
+    assert result.exit_code == 1
+    assert "empty" in result.stderr
+    assert run([]).exit_code == 0
+
+
 def test_an_export_that_lacks_values_is_not_imported_with_success(node: MemoryNode) -> None:
     """Its name says that it is incomplete. The keys that it has are written."""
     Path("keys.incomplete").write_text('{"key": "a", "value": 1}')
