@@ -273,14 +273,18 @@ def _remove_versions(names: Sequence[str], prefix: str, builder: CommitBuilder) 
 def _has_prefix(builder: CommitBuilder, name: str, prefix: str) -> bool:
     """Return True if the key of a list of versions begins with `prefix`.
 
-    Only the list has the whole key. If an earlier step has removed the list, or it cannot be read, the head of the key
-    in the name decides.
+    Only the list has the whole key. If an earlier step has removed the list, or it is damaged, the head of the key in
+    the name decides.
+
+    Raises:
+        UnreadableValueError: only the whole key can decide, and this node lacks a setting that the list needs.
     """
-    with suppress(UnreadableValueError):
-        versions = builder.read(name, VersionList)
-        if versions:
-            return versions.key.startswith(prefix)
-    return key_head_of(name).startswith(key_head(prefix))
+    has_head = key_head_of(name).startswith(key_head(prefix))
+    if not has_head or key_head(prefix) == prefix or is_damaged(builder.snapshot.entries.get(name)):
+        return has_head
+
+    versions = builder.read(name, VersionList)
+    return versions is None or versions.key.startswith(prefix)
 
 
 def _list_of(name: str) -> str:

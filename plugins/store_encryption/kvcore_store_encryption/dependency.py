@@ -18,10 +18,12 @@ from kvcore.plugin import (
     require,
 )
 from kvcore_store_encryption.settings import (
+    LOST,
     PLAINTEXT,
     SETTING,
     WRAPPER_NAME,
     EncryptionSettings,
+    list_known_ids,
     parse_keys,
     read_key_id,
 )
@@ -38,7 +40,7 @@ _WITHOUT_KEYS: Final = (
 )
 _ONLY_PLAINTEXT: Final = (
     f"this store has encrypted values, but {SETTING} has only `{PLAINTEXT}`. Keep the keys below it until"
-    " `kvctl encryption rewrite` has finished. If they are lost, put a new key there, and do without those values"
+    " `kvctl encryption rewrite` has finished. If they are lost, see the plugin's README"
 )
 _WITHOUT_PLAINTEXT: Final = (
     "this store has values that are not encrypted, and this process would refuse to read them. If they are from before"
@@ -71,15 +73,14 @@ async def _find_values(store: Store) -> str:
 async def _find_unreadable_values(settings: EncryptionSettings, store: Store) -> str:
     """Refuse a store whose values this process could not read with its list of keys."""
     own_ids = parse_keys(settings.keys.reveal()).keys()
-    if PLAINTEXT in own_ids and len(own_ids) > 1:  # also the way to go on after a key was lost
-        return ""
-
     sample = await _sample(store)
     # A process repairs the rows of dependencies itself, so they need not be readable.
     values = [item for item in sample if not item.key.startswith(DEPENDENCY_ROWS)]
-    if PLAINTEXT in own_ids:
+    if own_ids == {PLAINTEXT}:
         return _ONLY_PLAINTEXT if any(map(_is_encrypted, values)) else ""
-    return await _find_other_keys(store, sample, own_ids) or await _find_plain_values(store, values)
+
+    refusal = await _find_other_keys(store, sample, own_ids)
+    return refusal if refusal or PLAINTEXT in own_ids else await _find_plain_values(store, values)
 
 
 async def _find_plain_values(store: Store, values: Sequence[KeyMetadata]) -> str:
@@ -100,13 +101,13 @@ async def _find_other_keys(store: Store, sample: Sequence[KeyMetadata], own_ids:
     newest = sorted(small, key=lambda item: item.version)[-_SAMPLE_VALUES:]
     entries = await store.get([item.key for item in newest]) if newest else ()
     stored_ids = {read_key_id(entry.value) for entry in entries if entry and entry.value and _is_encrypted(entry)}
-    if not stored_ids or not stored_ids.isdisjoint(own_ids):
+    if not stored_ids or not stored_ids.isdisjoint(list_known_ids(own_ids)):
         return ""
 
     return (
         f"this store is encrypted with the key {', '.join(sorted(stored_ids))}, but this process has"
-        f" {', '.join(own_ids)}. Add that key to {SETTING}. If it is lost, add `{PLAINTEXT}` to the end instead, and do"
-        " without the values that need it"
+        f" {', '.join(own_ids)}. Add that key to {SETTING}. Only if it is lost for good, add `{LOST}{min(stored_ids)}`"
+        " to the end instead, and do without the values and the history that need it"
     )
 
 

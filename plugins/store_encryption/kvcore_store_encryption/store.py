@@ -11,8 +11,7 @@ bits.
 
 import logging
 import os
-import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -34,16 +33,16 @@ from kvcore.plugin import (
     Transaction,
     UnreadableEntry,
     UnreadableValueError,
-    version_ms,
-    version_stamp,
 )
 from kvcore_store_encryption.settings import (
     FORMAT,
     KEY_ID_BYTES,
+    LOST,
     PLAINTEXT,
     SETTING,
     WRAPPER_NAME,
     EncryptionSettings,
+    list_known_ids,
     parse_keys,
     read_key_id,
 )
@@ -70,7 +69,6 @@ class EncryptedStore(StoreWrapper):
         self._secret = settings.keys
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
-        self._loaded_at_ms = time.time_ns() // 1_000_000
         self._accepted_ids = list(self._keys)
         self._secret.check_changes(self._check_new_keys)
         self._log_keys()
@@ -103,10 +101,11 @@ class EncryptedStore(StoreWrapper):
         keys = self._load_keys()
         key_id = read_key_id(data)
         if key_id not in keys:
-            remedy = _describe_removal(key) if _gives_up_missing_keys(keys) else "see the plugin's README"
+            if LOST + key_id in keys:
+                raise UnreadableValueError(f"it needs the lost encryption key {key_id}: {_describe_removal(key)}")
             raise UnreadableValueError(
                 f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}."
-                f" If the key is lost, {remedy}"
+                " If the key is lost, see the plugin's README"
             )
 
         cipher, nonce = _derive_cipher(keys[key_id], data[:_HEADER_BYTES])
@@ -118,17 +117,14 @@ class EncryptedStore(StoreWrapper):
     def decode_entry(self, key: str, stored: Entry) -> Entry:
         """Report a value as damaged if it is lost for good, so that it blocks no write, deletion or erasure.
 
-        A value whose encryption key is missing counts as lost only if the operator has said so, and only if it is
-        older than that list of keys. Otherwise a node with an outdated file would discard versions and deleted values
-        that the other nodes have just written.
+        A missing encryption key counts as lost only if the operator has named it. Otherwise a node with an outdated
+        file would discard versions and deleted values that the other nodes can read.
         """
         entry = super().decode_entry(key, stored)
         if not isinstance(entry, UnreadableEntry) or not self.match_label(stored.media_type):
             return entry
 
-        is_given_up = _gives_up_missing_keys(self._load_keys())
-        is_older = version_ms(version_stamp(stored.version)) <= self._loaded_at_ms
-        is_lost = entry.reason == _DAMAGED or (is_given_up and is_older)
+        is_lost = entry.reason == _DAMAGED or LOST + self.get_key_id(stored) in self._load_keys()
         return replace(entry, is_damaged=True) if is_lost else entry
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -189,8 +185,7 @@ class EncryptedStore(StoreWrapper):
         if self._accepted_ids[0] != PLAINTEXT:  # new values are encrypted, so that word alone must not be enough
             in_use.discard(PLAINTEXT)
 
-        replaces_lost_key = PLAINTEXT in key_ids and len(key_ids) > 1
-        if not replaces_lost_key and in_use.isdisjoint(key_ids):
+        if in_use.isdisjoint(list_known_ids(key_ids)):
             raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
         self._accepted_ids = key_ids
 
@@ -200,7 +195,6 @@ class EncryptedStore(StoreWrapper):
         if text != self._text:
             self._text = text
             self._keys = parse_keys(text)
-            self._loaded_at_ms = time.time_ns() // 1_000_000
             self._log_keys()
         return self._keys
 
@@ -208,11 +202,6 @@ class EncryptedStore(StoreWrapper):
         if next(iter(self._keys)) == PLAINTEXT:
             logger.warning("new values are not encrypted, because `%s` is the first of %s", PLAINTEXT, SETTING)
         logger.info("the ids of the encryption keys are %s", ", ".join(self._keys))
-
-
-def _gives_up_missing_keys(key_ids: Collection[str]) -> bool:
-    """Return True for a key with `plaintext` after it, which is how an operator goes on after a key was lost."""
-    return PLAINTEXT in list(key_ids)[1:]
 
 
 def _describe_removal(key: str) -> str:

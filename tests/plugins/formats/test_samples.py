@@ -26,6 +26,7 @@ from kvcore.client import Client, EntryToRestore, RestoreOutcome
 from kvcore.errors import SettingsError, UnreadableValueError
 from kvcore.model import version_at
 from kvcore.testing.pytest_plugin._server import run_server
+from kvcore_store_encryption.settings import parse_keys
 from tests.plugins.formats.samples import (
     CENTURY_S,
     EXPIRES_AT,
@@ -271,7 +272,8 @@ def test_only_encrypted_values_need_the_key(release: Path, open_node: OpenNode, 
     """A node that has given up encryption reads the plain values, and never returns ciphertext as a value."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
 
-    plugins = {"store_encryption": {"keys": f"plaintext {new_key()}"}}
+    key_id, _ = parse_keys(_encryption(release)["store_encryption"]["keys"])
+    plugins = {"store_encryption": {"keys": f"plaintext lost:{key_id}"}}
     with open_node(_sqlite_store(path), plugins=plugins) as url, Client(url) as client:
         assert describe_value(client.get("plain/json"))["media_type"] == "application/json"
         with pytest.raises(UnreadableValueError):

@@ -112,10 +112,12 @@ async def test_the_plugin_is_needed_until_the_values_are_rewritten(tmp_path: Pat
 
 
 async def test_a_store_goes_on_after_its_key_was_lost(tmp_path: Path) -> None:
-    """One start with `plaintext` after the new key is enough."""
+    """Only the id of the key says so, and no order of the lines. One start with that line is enough."""
     async with serve(tmp_path, OLD) as http:
         await http.put("/kv/a", content=b"secret")
-    assert await start(tmp_path, f"{NEW} plaintext") == ""
+    for outdated in (f"{NEW} plaintext", f"plaintext {NEW}", f"{NEW} lost:00000000"):
+        assert f"add `lost:{OLD_ID}`" in await start(tmp_path, outdated)
+    assert await start(tmp_path, f"{NEW} lost:{OLD_ID}") == ""
 
     async with serve(tmp_path, NEW) as http:
         assert OLD_ID in (await http.get("/kv/a")).text

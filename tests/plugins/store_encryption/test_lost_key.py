@@ -7,8 +7,7 @@ import httpx
 import pytest
 
 from kvcore.backends.wrapper import is_damaged
-from kvcore.model import Entry, Version, successor, version_at
-from kvcore.node.clock import now_ms
+from kvcore.model import Entry, version_at
 from kvcore.system.secret import Secret
 from kvcore_store_encryption.settings import EncryptionSettings, parse_keys
 from kvcore_store_encryption.store import EncryptedStore
@@ -19,6 +18,9 @@ from tests.support.fakes import FakeStore
 
 LOST, NEW = new_key(), new_key()
 (NEW_ID,) = parse_keys(NEW)
+(LOST_ID,) = parse_keys(LOST)
+GIVEN_UP = f"{NEW} lost:{LOST_ID}"
+LONG = "h/" + "x" * 200
 KEYS = ["plain", "h/put", "h/delete", "h/batch", "h/undo/a", "h/final/a", "undo/a", "earlier/a"]
 
 
@@ -46,7 +48,7 @@ async def test_the_steps_of_the_guide_end_with_a_store_that_needs_only_the_new_k
     async with serve(tmp_path, LOST) as client:
         await fill(client)
 
-    async with serve(tmp_path, f"{NEW} plaintext") as client:
+    async with serve(tmp_path, GIVEN_UP) as client:
         assert (await client.get("/kv/h/put")).json()["type"] == "/problems/unreadable-value"
         for key in ("plain", "h/put", "h/undo/readable"):
             assert (await client.put(f"/kv/{key}", json="new")).status_code == 200
@@ -79,31 +81,42 @@ async def test_an_import_replaces_a_lost_value_of_the_same_version(tmp_path: Pat
     async with serve(tmp_path, LOST) as client:
         versions = {key: (await client.put(f"/kv/{key}", json="old")).json()["data"]["version"] for key in KEYS[:2]}
 
-    async with serve(tmp_path, f"{NEW} plaintext") as client:
+    async with serve(tmp_path, GIVEN_UP) as client:
         entries = [{"key": key, "value": "old", "version": version} for key, version in versions.items()]
         (await client.post("/admin/restore", json={"entries": entries})).raise_for_status()
         assert [(await client.get(f"/kv/{key}")).json() for key in versions] == ["old", "old"]
 
 
-async def test_a_process_with_an_outdated_file_gives_up_no_newer_value() -> None:
-    """Its file has `plaintext`, as while a store is being encrypted, but another process has got a further key."""
-
-    def wrap(keys: str) -> EncryptedStore:
+@pytest.mark.parametrize(
+    ("keys", "is_lost"),
+    [
+        (f"{NEW} plaintext", False),
+        (f"plaintext {NEW}", False),
+        (f"{NEW} plaintext lost:00000000", False),
+        (f"{GIVEN_UP} {LOST}", False),
+        (GIVEN_UP, True),
+        (f"plaintext LOST:{LOST_ID.upper()}", True),
+    ],
+    ids=["being encrypted", "being decrypted", "another key is lost", "found again", "lost", "capitals"],
+)
+def test_only_its_id_gives_up_a_key(keys, is_lost):
+    def wrap(keys):
         return EncryptedStore(FakeStore(), EncryptionSettings(keys=Secret(keys)))
 
-    before_ms = now_ms()
-    outdated = wrap(f"{NEW} plaintext")
-    earlier, later = version_at(before_ms), version_at(now_ms() + 1)
+    stored = wrap(LOST).encode_entry("a", Entry(version_at(1), b"1"))
+    assert is_damaged(wrap(keys).decode_entry("a", stored)) is is_lost
 
-    def is_lost(version: Version) -> bool:
-        stored = wrap(f"{LOST} {NEW} plaintext").encode_entry("a", Entry(version, b"1"))
-        return is_damaged(outdated.decode_entry("a", stored))
 
-    assert [is_lost(earlier), is_lost(later), is_lost(successor(earlier, later))] == [True, False, False]
+@pytest.mark.parametrize("text", ["lost:0a1b2c3d", f"lost:0a1b2c3d {NEW}", f"{NEW} lost: 0a1b2c3d", f"{NEW} lost:0a1b"])
+def test_a_wrong_line_for_a_lost_key_names_the_right_form(text):
+    with pytest.raises(ValueError, match="after a key, and have the form `lost:0a1b2c3d`"):
+        parse_keys(text)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("outdated", [NEW, f"plaintext {NEW}"], ids=["one key", "encryption off"])
+@pytest.mark.parametrize(
+    "outdated", [NEW, f"{NEW} plaintext", f"plaintext {NEW}"], ids=["one key", "encryption on", "encryption off"]
+)
 async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path, outdated: str) -> None:
     """Its undo does not pass over a later deletion that it cannot read, either."""
     async with serve(tmp_path, NEW) as client:
@@ -112,6 +125,8 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
     async with serve(tmp_path, f"{LOST} {NEW}") as client:
         await client.put("/kv/h/put", json="old")
         await delete_prefix(client, "earlier/")
+        for key in (f"{LONG}erased", f"{LONG}kept") * 2:
+            await client.put(f"/kv/{key}", json="old")
     async with serve(tmp_path, f"{NEW} {LOST}") as client:
         await client.put("/kv/newest", json="lets the node start")
 
@@ -120,11 +135,13 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
             await client.put("/kv/h/put", json="new"),
             await client.delete("/keys", params={"prefix": "h/"}),
             await client.post("/undo", json={"id": first}),
+            await erase(client, f"{LONG}erased"),
         ]
-        assert [response.json().get("type") for response in responses] == ["/problems/unreadable-value"] * 3
+        assert [response.json().get("type") for response in responses] == ["/problems/unreadable-value"] * 4
 
     async with serve(tmp_path, f"{outdated} {LOST}") as client:
         assert (await client.get("/kv/h/put")).json() == "old"
+        assert len((await client.get("/history", params={"key": f"{LONG}kept"})).json()["data"]) == 2
 
 
 @pytest.mark.slow
@@ -133,7 +150,7 @@ async def test_the_remedy_for_a_lost_history_is_an_erasure(tmp_path: Path) -> No
     async with serve(tmp_path, LOST) as client:
         await fill(client)
 
-    async with serve(tmp_path, f"{NEW} plaintext") as client:
+    async with serve(tmp_path, GIVEN_UP) as client:
         assert "kvctl erase-history" in (await client.get("/history", params={"key": "h/put"})).json()["detail"]
         failures = (await client.post("/admin/encryption/rewrite", json={"key_id": NEW_ID})).json()["failures"]
         assert "replace or delete" in failures["plain"]

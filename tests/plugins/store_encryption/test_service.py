@@ -130,7 +130,10 @@ def test_a_lost_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, keys: 
         start = client.changes().cursor
         counter = client.increment("a", 7, idempotency_key="first")
         client.put("replaced", 1)
-    with running_node(settings | {KEYS: keys}) as node, Client(node.url, retries=Retries(tries=1)) as client:
+    with (
+        running_node(settings | {KEYS: f"{keys} lost:{next(iter(parse_keys(OLD)))}"}) as node,
+        Client(node.url, retries=Retries(tries=1)) as client,
+    ):
         calls = (
             lambda: client.get("a"),
             lambda: client.get("a", from_store=True),

@@ -131,7 +131,7 @@ def test_a_file_of_keys_can_be_replaced(tmp_path: Path) -> None:
     resolved = resolve_mapping(load_plugins(), {"plugins": {"store_encryption": {"keys_file": str(file)}}})
     store = load_plugins().wrap_store(MemoryStore(), resolved)
     assert isinstance(store, EncryptedStore)
-    for text in (f"{NEW}\n{OLD}\n", "broken", new_key(), "plaintext"):
+    for text in (f"{NEW}\n{OLD}\n", "broken", new_key(), "plaintext", f"{new_key()} plaintext"):
         file.write_text(text)
         reload_all()
         assert store.describe() == encrypted(MemoryStore(), NEW, OLD).describe()
