@@ -177,7 +177,7 @@ class KeyNotFoundError(RequestError):
 
 
 class WrongTypeError(RequestError):
-    """An increment needs an integer, and a merge needs JSON, but the key has another value. Nothing was changed."""
+    """An increment needs an integer, and a merge needs an object as the value and as the patch. Nothing changed."""
 
 
 class CounterOverflowError(RequestError):

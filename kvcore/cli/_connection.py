@@ -71,13 +71,10 @@ class Connection:
     client_key_file: Annotated[str | None, _file_option("Its private key.", CLIENT_KEY_VARIABLE)] = None
 
     @contextmanager
-    def open(
-        self, *, unknown_outcome_hint: str | Callable[[], str] = RETRY_HINT, retries: Retries | None = None
-    ) -> Iterator[Client]:
+    def open(self, *, unknown_outcome_hint: str = RETRY_HINT, retries: Retries | None = None) -> Iterator[Client]:
         """Yield a client of the node, and add advice to the errors that leave the context.
 
-        `unknown_outcome_hint` is the advice for a write that may have been applied. Pass a function if the advice
-        depends on a request that the command chooses later.
+        `unknown_outcome_hint` is the advice for a write that may have been applied.
         """
         from kvcore.client import Client
 
@@ -85,8 +82,7 @@ class Connection:
             try:
                 yield client
             except KvcoreError as error:
-                hint = unknown_outcome_hint if isinstance(unknown_outcome_hint, str) else unknown_outcome_hint()
-                text = format_error(error, unknown_outcome_hint=hint)
+                text = format_error(error, unknown_outcome_hint=unknown_outcome_hint)
                 if isinstance(error, UnauthenticatedError) and self.token is not None:
                     source = self.token_file or TOKEN_VARIABLE
                     text = f"the node does not accept the token from {source}: it is wrong, expired or revoked"

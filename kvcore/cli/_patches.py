@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
@@ -21,13 +21,11 @@ from kvcore.cli._options import (
     resolve_idempotency_key,
 )
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
-from kvcore.errors import ConditionFailedError, ValueGoneError, WrongTypeError
+from kvcore.errors import ValueGoneError
 from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
-    from kvcore.client import Client, Value
-
-_MERGE_TRIES: Final = 100
+    from kvcore.client import Value
 
 InitialTtl = Annotated[
     int | None,
@@ -96,8 +94,7 @@ def merge(
 
     PATCH is a JSON object, which is applied as a merge patch (RFC 7396): null removes a member. A missing key is
     created. If the value is not a JSON object, such as text from `kvctl put` without --json-value, nothing changes and
-    the exit code is 1. If you give --idempotency-key, also give --if-match VERSION or --if-none-match. Otherwise a
-    write at the same moment can escape this check.
+    the exit code is 1.
 
     \b
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
@@ -111,52 +108,16 @@ def merge(
         raise typer.BadParameter(
             f"this is not valid JSON: {describe_json_error(data, error)}", param_hint="PATCH"
         ) from None
-    if not _is_object(bytes(document)):
+    if not bytes(document).startswith(b"{"):
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
 
     check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-
-    # RFC 7396 replaces a value that is not an object. To prevent that, kvctl checks the value, and makes the merge
-    # conditional on the version that it checked. It adds no such condition if the user gives a version, or an
-    # idempotency key: a repeat with that key must be the same request, but would find another version.
-    pins_version = if_match in (None, "*") and not (if_none_match or idempotency_key)
-    with (
-        connection.open(unknown_outcome_hint=lambda: hint) as client,
-        _succeed_without_value(key, as_json),
-    ):
-        for attempt in range(_MERGE_TRIES):
-            # After a conflict, bypass the cache, which may have returned an old version.
-            current = _read_for_merge(client, key, from_store=attempt > 0)
-            version = if_match
-            if_absent = if_none_match
-            if pins_version:
-                # `if_match` can only be "*" here, which requires that the key exists.
-                if current is None and if_match:
-                    raise ConditionFailedError(f"the key {key!r} does not exist")
-                version = current.version if current else None
-                if_absent = current is None
-
-                # Each attempt has another condition, so it is a new request and gets a new idempotency key.
-                effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-                if effective_key:
-                    condition = f"--if-match {version}" if version else "--if-none-match"
-                    hint += f" and the condition {condition}"
-
-            try:
-                value = client.merge(
-                    key, document, ttl_s=ttl, if_match=version, if_absent=if_absent, idempotency_key=effective_key
-                )
-            except ConditionFailedError:
-                if not pins_version:
-                    raise
-            else:
-                _show_patched_value(key, value, ttl, as_json=as_json)
-                return
-
-        raise ConditionFailedError(
-            f"the key {key!r} has changed during each of {_MERGE_TRIES} tries. `kvctl batch` merges without a check"
+    with connection.open(unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
+        value = client.merge(
+            key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
         )
+    _show_patched_value(key, value, ttl, as_json=as_json)
 
 
 @connected
@@ -183,18 +144,6 @@ def expire(
 
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
-
-
-def _read_for_merge(client: Client, key: str, *, from_store: bool) -> Value | None:
-    """Return the value of a key, and refuse JSON that is not an object. The node refuses other media types."""
-    value = client.get(key, from_store=from_store)
-    if value and value.is_json and not _is_object(value.data):
-        raise WrongTypeError(f"the value of {key!r} is not a JSON object, so a merge would replace it")
-    return value
-
-
-def _is_object(document: bytes) -> bool:
-    return document.lstrip().startswith(b"{")
 
 
 def _show_patched_value(key: str, value: Value, ttl: int | None, *, as_json: bool) -> None:

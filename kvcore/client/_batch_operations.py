@@ -92,7 +92,7 @@ class Increment(_Returns[Value], frozen=True):
 
 
 class Merge(_Returns[Value], frozen=True):
-    """Change members of a JSON value, as `Client.merge` does."""
+    """Change members of a JSON object, as `Client.merge` does."""
 
     key: str
     patch: Any
@@ -172,7 +172,7 @@ def build_patch(patch: Patch) -> dict[str, Any]:
 
     body, media_type = encode_body(patch.patch, None)
     if media_type != JSON:
-        raise RequestError("a merge patch must be a JSON value, not bytes")
+        raise RequestError("a merge patch must be a JSON object, not bytes")
     return members | {"merge": build_embedded_value(patch.key, body.strip(), JSON)["json_value"]}
 
 

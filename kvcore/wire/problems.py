@@ -144,7 +144,8 @@ _TYPES: Final = (
         "wrong-type",
         409,
         "Wrong type",
-        "`increment` needs a key whose value is a JSON integer, and `merge` needs a JSON value. Nothing was changed.",
+        "`increment` needs a key whose value is a JSON integer. `merge` needs a JSON object, both as the value and as"
+        " the patch. Nothing was changed.",
         WrongTypeError,
     ),
     ProblemType(

@@ -32,7 +32,7 @@ WRITES: dict[str, tuple[Write, object]] = {
     "put if": (lambda client, key, _: client.put(key, 2, if_match="*"), 2),
     "delete": (lambda client, key, _: client.delete(key), None),
     "increment": (lambda client, key, _: client.increment(key), 2),
-    "merge": (lambda client, key, _: client.merge(key, 2), 2),
+    "merge": (lambda client, key, _: client.merge(key, {"a": 2}), {"a": 2}),
     "put_many": (lambda client, key, _: client.put_many({key: 2, f"elsewhere/{key}": 0}), 2),
     "delete_many": (lambda client, key, _: client.delete_many([key]), None),
     "batch": (lambda client, key, _: unwrap(client.batch(map(Increment, [key]))[0]), 2),
@@ -53,11 +53,11 @@ def history_node() -> Iterator[NodeProcess]:
 
 
 @pytest.fixture
-def config_key(history_node: NodeProcess, key: str) -> tuple[str, str]:
-    """Provide a key whose value is 1, and the version in which it had the value 2."""
+def config_key(history_node: NodeProcess, key: str, request: pytest.FixtureRequest) -> tuple[str, str]:
+    """Provide a key whose value is 1, or an object for a merge, and the version in which it had the value 2."""
     with Client(history_node.url) as client:
         version = client.put(key := f"config/{key}", 2).version
-        client.put(key, 1)
+        client.put(key, {} if request.node.name.endswith("[merge]") else 1)
     return key, version
 
 

@@ -168,7 +168,7 @@ def test_a_call_of_the_client_is_one_request_alone_and_joined(embedded: Endpoint
         ("delete", (), {"if_match": "*"}),
         ("increment", (2,), {}),
         ("merge", ({"b": None, "a": ["ü"]},), {"ttl_s": 60.5}),
-        ("merge", (None,), {}),
+        ("merge", ({},), {}),
         ("expire", (None,), {}),
         ("expire", (60.5,), {"if_match": "*"}),
     ]
@@ -180,7 +180,9 @@ def test_a_call_of_the_client_is_one_request_alone_and_joined(embedded: Endpoint
 
     async def run() -> None:
         async with AsyncClient(embedded.url, max_connections=1) as client:
-            await client.put_many({f"{key}/{number}": 1 for number in range(len(calls))})
+            await client.put_many(
+                {f"{key}/{number}": {} if name == "merge" else 1 for number, (name, *_) in enumerate(calls)}
+            )
             alone = [await call(client, number) for number in range(len(calls))]
             assert await asyncio.gather(*(call(client, number) for number in range(len(calls)))) == alone
 

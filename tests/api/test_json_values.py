@@ -52,18 +52,41 @@ def increment(client: httpx.Client, value: bytes, amount: int) -> httpx.Response
         (b'{"a":"c"}', b'{"a":["b"]}', b'{"a":["b"]}'),
         (b'{"a":{"b":"c"}}', b'{"a":{"b":"d","c":null}}', b'{"a":{"b":"d"}}'),
         (b'{"a":[{"b":"c"}]}', b'{"a":[1]}', b'{"a":[1]}'),
-        (b'["a","b"]', b'["c","d"]', b'["c","d"]'),
-        (b'{"a":"b"}', b'["c"]', b'["c"]'),
-        (b'{"a":"foo"}', b"null", b"null"),
-        (b'{"a":"foo"}', b'"bar"', b'"bar"'),
         (b'{"e":null}', b'{"a":1}', b'{"e":null,"a":1}'),
-        (b"[1,2]", b'{"a":"b","c":null}', b'{"a":"b"}'),
         (b"{}", b'{"a":{"bb":{"ccc":null}}}', b'{"a":{"bb":{}}}'),
     ],
 )
 def test_the_examples_of_rfc_7396(client: httpx.Client, value: bytes, patch: bytes, result: bytes) -> None:
-    """These are the examples of sections 1 and 3, and of appendix A."""
+    """These are the examples of sections 1 and 3, and those of appendix A that have two objects."""
     assert merge(client, value, patch) == result
+
+
+@pytest.mark.parametrize(
+    ("value", "patch"),
+    [
+        *((value, b'{"a":1}') for value in (b"[1,2]", b"41", b'"{}"', b"null", b"true")),
+        *((b'{"a":"b"}', patch) for patch in (b'["c"]', b"null", b'"bar"', b"1")),
+        (b'["a","b"]', b'["c","d"]'),
+        (None, b"[1]"),
+    ],
+)
+def test_a_merge_never_replaces_the_whole_value(client, value, patch):
+    """RFC 7396 would. The refusal is the same on each route, and fails a transaction."""
+    key = "never-written" if value is None else "refused"
+    if value is not None:
+        store(client, key, value)
+    fields = b'"key":"%s","merge":%s' % (key.encode(), patch)
+    transaction = b'{"atomic":true,"operations":[{"op":"patch",%s}]}' % fields
+
+    for response in (
+        client.patch(f"/kv/{key}", content=patch, headers={"content-type": "application/merge-patch+json"}),
+        client.patch("/kv", content=b'{"data":{%s}}' % fields, headers=JSON),
+        client.post("/batch", content=transaction, headers=JSON),
+    ):
+        assert parse_problem(response) == (409, "wrong-type")
+
+    found = client.get(f"/kv/{key}")
+    assert (found.content if found.is_success else None) == value
 
 
 def test_a_merge_keeps_the_text_of_values(client: httpx.Client) -> None:

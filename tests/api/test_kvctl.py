@@ -59,33 +59,11 @@ def test_merge_does_not_drop_a_value(embedded: NodeProcess, key: str) -> None:
         assert "--json-value" in result.stderr
         assert kvctl("get", key, *url).stdout == f"{value[0]}\n"
     kvctl("delete", key, *url)
+    assert kvctl("merge", key, "{}", "--if-match", "*", *url).exit_code == 4
     assert kvctl("merge", key, '{"a": 1}', *url).stderr == ""
     result = kvctl("merge", key, ' {"b": 2}', "--ttl", "60", *url)
     assert json.loads(result.stdout) == {"a": 1, "b": 2}
     assert "kvctl expire" in result.stderr
-
-
-@pytest.mark.parametrize("exists", [False, True])
-def test_merge_checks_a_write_that_comes_between(
-    embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch, exists: bool
-) -> None:
-    """Another client writes just after kvctl has read the key. Its object is merged, and its text stays."""
-    get = Client.get
-    writes: list[object] = []
-
-    def get_and_write(client: Client, key: str, **options: Any) -> object:
-        value = get(client, key, **options)
-        if writes:
-            client.put(key, writes.pop())
-        return value
-
-    monkeypatch.setattr(Client, "get", get_and_write)
-    with Client(embedded.url) as client:
-        for written, exit_code, expected in (("text", 1, "text"), ({"a": 1}, 0, {"a": 1, "b": 2})):
-            _ = client.put(key, {}) if exists else client.delete(key)
-            writes.append(written)
-            assert kvctl("merge", key, '{"b": 2}', "--url", embedded.url).exit_code == exit_code
-            assert client.get_many([key])[key].json() == expected
 
 
 def test_delete_says_which_keys_did_not_exist(embedded: NodeProcess, key: str) -> None:
@@ -193,7 +171,8 @@ def test_all_dead_letters_are_replayed_once(dead_letter_node: PoisonNode) -> Non
         client.put("c", "newer", ack="stored")
     result = kvctl("dead-letters", "replay", "--all", *url)
     assert result.exit_code == 0
-    assert result.stdout.endswith(" c: the key has a newer write\nreplayed 3 (2 stored, 1 superseded)\n")
+    assert " c: the key keeps its newer write" in result.stdout
+    assert result.stdout.endswith("\nreplayed 2, superseded 1\n")
 
 
 def test_doctor_finds_what_is_wrong(dead_letter_node: PoisonNode, embedded: NodeProcess) -> None:

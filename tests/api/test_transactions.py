@@ -130,7 +130,6 @@ def test_a_merge_patch_needs_its_media_type(client: httpx.Client, key: str) -> N
     assert parse_problem(client.patch(f"/kv/{key}", content=b"{", headers=MERGE_PATCH)) == (400, "invalid-json")
     response = client.patch(f"/kv/{key}", json={"old": None}, headers=MERGE_PATCH)
     assert response.json()["data"]["value"] == {"large": 10**30 + 1}
-    assert patch(client, key, merge=None).json()["data"]["value"] is None
 
 
 def test_bytes_can_only_get_a_ttl(client: httpx.Client, key: str) -> None:

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 
 from kvcore.errors import UnavailableError
 from kvcore.model import Ack
+from tests.consistency.transactions import to_document
 
 HISTORY_PREFIX: Final = "history/"
 _VERSIONS: Final = 10
@@ -137,7 +138,7 @@ class HistoryWorkload:
         return self._violations
 
     def _new_value(self) -> bytes:
-        return b"%d" % next(self._numbers)
+        return to_document(next(self._numbers))
 
     async def _write(
         self, key: str, value: bytes | None, expected: dict[str, set[bytes | None]], unsure: set[str]

@@ -16,6 +16,16 @@ from tests.consistency import checker
 MAX_ATTEMPTS = 3
 
 
+def to_document(name: str | int) -> bytes:
+    """Return the value of a register. All have the same single member, so that a merge replaces any of them."""
+    return json.dumps({"name": name}, separators=(",", ":")).encode()
+
+
+def from_document(value: bytes) -> str | int:
+    """Reverse `to_document`."""
+    return json.loads(value)["name"]
+
+
 def unchanged(version: Version) -> Condition:
     """Return the condition that a key is as it was read. A missing key has the version `ZERO`."""
     return ABSENT if version == ZERO else Condition(version)
@@ -71,8 +81,8 @@ class TransactionClient:
         self._now = now
 
     def new_value(self) -> bytes:
-        """Return a unique JSON string."""
-        return json.dumps(self.rng.randbytes(8).hex()).encode()
+        """Return a unique value."""
+        return to_document(self.rng.randbytes(8).hex())
 
     async def read(self, keys: Sequence[str]) -> Outcome:
         """Read one snapshot."""
@@ -118,7 +128,6 @@ async def record_transaction(
         condition = conditions.get(key, rng.choice((None, None, None, PRESENT, ABSENT)))
         value = client.new_value()
         write = Write(key, value if condition == ABSENT or rng.random() < 0.75 else None, condition=condition)
-        # A merge patch that is not an object replaces the value.
         choices: list[list[TransactionOperation]] = [
             [Get(key)],
             [write],

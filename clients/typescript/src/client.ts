@@ -160,6 +160,7 @@ export class Client {
 
   /**
    * Apply a JSON merge patch (RFC 7396), and return the new value. A member that is null is removed.
+   * @throws RequestError (`wrong-type`) if the value or the patch is not an object.
    * @throws ValueGoneError if the merge has succeeded, but a retry could not get its value.
    */
   async merge(key: string, patch: unknown, options: PatchOptions & Abortable = {}): Promise<Value> {

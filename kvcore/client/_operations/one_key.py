@@ -259,7 +259,7 @@ class OneKeyOperations:
         A missing key is created. The other parameters are those of `increment`, except for the bounds.
 
         Raises:
-            WrongTypeError: the value is not JSON.
+            WrongTypeError: the value or the patch is not a JSON object.
             TooMuchWorkError: the value or the patch is too large for a merge of this depth.
             ConditionFailedError: the key has another version.
             ValueGoneError: the merge has succeeded, but a retry could not get its value.

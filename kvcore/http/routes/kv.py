@@ -151,7 +151,7 @@ class JsonValueController(Controller):
     async def patch_value(
         self, request: AnyRequest, query: WriteQuery, body: Body[PatchBody], service: KeyValueService, grant: Grant
     ) -> Response:
-        """Increment a counter, merge into a JSON value, or change the expiry.
+        """Increment a counter, merge into a JSON object, or change the expiry.
 
         The response has the new value, so the token needs the scopes `read` and `write`.
         """
@@ -235,7 +235,8 @@ class RawValueController(Controller):
     ) -> Response:
         """Apply a JSON merge patch (RFC 7396).
 
-        The response has the new value, so the token needs the scopes `read` and `write`.
+        Unlike in the RFC, both the patch and the value must be objects, unless the key is missing. The response has the
+        new value, so the token needs the scopes `read` and `write`.
         """
         grant = _authorize(request.scope, "write", path.key)
         check_patch_head(grant, query.ack)

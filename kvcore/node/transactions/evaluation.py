@@ -88,7 +88,7 @@ def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: 
             raise KeyNotFoundError("Key not found")
         return Entry(version, _readable(patch.key, current).value, current.media_type, expires_at_ms)
 
-    value = b"0"  # for a missing key: a counter starts at 0, and a merge replaces anything that is not an object
+    value = b"0" if patch.merge is None else b"{}"  # for a missing key
     if current is not None:
         if current.media_type != JSON:
             _readable(patch.key, current)  # an undecoded value has another media type too, but its own error

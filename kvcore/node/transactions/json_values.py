@@ -80,13 +80,16 @@ class JsonWork:
     def merge(self, value: bytes, patch: bytes) -> bytes:
         """Apply a valid JSON merge patch (RFC 7396). Members that the patch does not name keep their exact text.
 
+        The RFC would replace the whole value unless both are objects. That is usually a mistake, so it is refused.
+
         Raises:
-            WrongTypeError: the value is an object that cannot be parsed.
+            WrongTypeError: the value or the patch is not an object.
             TooMuchWorkError: the request would exceed its limit.
         """
-        # A patch that is not an object replaces the whole value.
         if not _OBJECT_START.match(patch):
-            return patch
+            raise WrongTypeError("a merge patch must be a JSON object: to replace the value, use a put")
+        if not _OBJECT_START.match(value):
+            raise WrongTypeError("the value is not a JSON object, so it cannot be merged: to replace it, use a put")
 
         try:
             return _encode(self._merge_object(value, patch))

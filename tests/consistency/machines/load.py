@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import time
 from collections import defaultdict
@@ -22,7 +21,7 @@ from tests.consistency.checker import Operation, Read, check
 from tests.consistency.servers.clients import Recorder
 from tests.consistency.servers.rounds import MAX_STALENESS_S
 from tests.consistency.servers.transactions import send_transaction
-from tests.consistency.transactions import Outcome, TransactionClient, record_transaction
+from tests.consistency.transactions import Outcome, TransactionClient, from_document, record_transaction
 from tests.consistency.workloads import Counters, Locks
 from tests.support.connection import NoResponseError
 
@@ -158,7 +157,7 @@ class Load:
 
     async def _transact(self) -> None:
         keys = [self._current_key(), *self._random.sample(self._witnesses, bool(self._witnesses))]
-        self._history.extend(await record_transaction(self._transactions, keys, json.loads))
+        self._history.extend(await record_transaction(self._transactions, keys, from_document))
 
     async def _list(self, client: Recorder, url: str) -> None:
         prefix = self._prefix if self._witnesses else f"{self._prefix}load/"
@@ -175,7 +174,7 @@ class Load:
                 self._cursors[url], self._copies[url] = "beginning", {}
             if response.status == 200:
                 page = response.document
-                self._copies[url] |= {change["key"]: change.get("value") for change in page["data"]}
+                self._copies[url] |= {change["key"]: change.get("value", {}).get("name") for change in page["data"]}
                 self._cursors[url] = page["cursor"]
                 self._note("watch", url, is_served=True)
                 return not page["more"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -14,6 +13,7 @@ from kvcore.client import AsyncClient, Retries
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.model import Ack
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, listing_as_reads
+from tests.consistency.transactions import to_document
 from tests.support.connection import Connection, NoResponseError, Response
 
 NO_CACHE: Final = {"Cache-Control": "no-cache"}
@@ -44,7 +44,7 @@ class Recorder(Connection):
             key=key,
             start=start,
             end=time.monotonic(),
-            value=response.document if response.status == 200 else None,
+            value=response.document["name"] if response.status == 200 else None,
             mode="unconfirmed" if mode == "cached" and response.is_unconfirmed else mode,
             etag=response.version or None,
             note=f"{self._name}: {response.headers['cache-status']}",
@@ -60,7 +60,7 @@ class Recorder(Connection):
         headers = {"Content-Type": "application/json"}
         if condition:
             headers["If-None-Match" if condition == "absent" else "If-Match"] = f'"{etag}"' if etag else "*"
-        body = json.dumps(value).encode() if value else b""
+        body = to_document(value) if value else b""
         start = time.monotonic()
         result, response = await self._send(method, f"/kv/{key}?ack={ack}", headers, body)
         write = Write(
@@ -86,7 +86,7 @@ class Recorder(Connection):
             return False
 
         assert response.document["cursor"] is None, response
-        listed = {item["key"]: (item["value"], item["version"]) for item in response.document["data"]}
+        listed = {item["key"]: (item["value"]["name"], item["version"]) for item in response.document["data"]}
         self._history += listing_as_reads(
             listed, keys, start=start, end=time.monotonic(), note=f"{self._name}: listing"
         )
@@ -133,7 +133,9 @@ class RetryingRecorder:
         etag, start, self._attempts = None, time.monotonic(), 1
         try:
             call = (
-                self.client.put(key, value, ack=ack, if_absent=if_absent) if value else self.client.delete(key, ack=ack)
+                self.client.put(key, {"name": value}, ack=ack, if_absent=if_absent)
+                if value
+                else self.client.delete(key, ack=ack)
             )
             etag = (await call).version
         except ConditionFailedError:

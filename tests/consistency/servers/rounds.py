@@ -9,7 +9,6 @@ retries.
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -25,7 +24,7 @@ from tests.consistency.history import HistoryWorkload
 from tests.consistency.servers.clients import NO_CACHE, Recorder, RetryingRecorder, add_earlier_attempts
 from tests.consistency.servers.history import HttpHistoryApi
 from tests.consistency.servers.transactions import send_transaction
-from tests.consistency.transactions import TransactionClient, record_transaction
+from tests.consistency.transactions import TransactionClient, from_document, record_transaction
 from tests.consistency.workloads import WORKLOADS
 
 MAX_STALENESS_S: Final = 5.0
@@ -129,7 +128,7 @@ class Round:
 
     async def _transact(self, client: Recorder, random: Random) -> None:
         _, keys = self._keys()
-        self._history.extend(await record_transaction(self.transactions, keys, json.loads))
+        self._history.extend(await record_transaction(self.transactions, keys, from_document))
         await client.read(random.choice(keys), "cached")
 
     async def _write(self, client: Recorder, random: Random) -> None:

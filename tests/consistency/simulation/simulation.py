@@ -73,7 +73,13 @@ from tests.consistency.simulation.network import (
     server_capabilities,
 )
 from tests.consistency.simulation.replicas import ReplicatedCache
-from tests.consistency.transactions import Outcome, TransactionClient, record_transaction, to_checker_condition
+from tests.consistency.transactions import (
+    Outcome,
+    TransactionClient,
+    record_transaction,
+    to_checker_condition,
+    to_document,
+)
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
 
@@ -592,7 +598,7 @@ class _Clients:
         self.history += listing_as_reads(listed, keys, start=start, end=self.now(), note="listing")
 
     def _build_write(self, key: str, operation: str, *, is_idempotent: bool) -> plugin.Write:
-        rng, name = self.rng, b"%d" % next(self.numbers)
+        rng, name = self.rng, to_document(next(self.numbers))
         conditions = {"present": PRESENT, "absent": ABSENT}
         if self.etags[key]:
             conditions["match"] = Condition(rng.choice(self.etags[key][-rng.randint(1, 3) :]))
@@ -648,7 +654,7 @@ class _Clients:
     async def _update_lost_write(self, key: str, version: Version) -> None:
         """Evict an accepted write, and name its version in a condition."""
         await self.cluster.evict(key)
-        request = plugin.Write(key, b"%d" % next(self.numbers), condition=Condition(version))
+        request = plugin.Write(key, to_document(next(self.numbers)), condition=Condition(version))
         write, _ = await self._write(request)
         self.history.append(write)
         self.counts[f"conditions on an evicted accepted write, {write.result}"] += 1
@@ -680,7 +686,7 @@ class _Clients:
         async def send(caller: str) -> tuple[Write, bool]:
             await asyncio.sleep(rng.uniform(0, rng.choice((0.001, 0.1))))
             key, condition = rng.choice(self.cluster.keys), rng.choice((PRESENT, ABSENT))
-            value = b"%d" % next(self.numbers)
+            value = to_document(next(self.numbers))
             request = plugin.Write(key, value, condition=condition, idempotency_key=idempotency_key)
             return await self._write(request, caller=caller, has_rival=are_rivals)
 

@@ -15,7 +15,6 @@ from tests.support.fake_node import (
     data_response,
     describe_request,
     problem,
-    value_response,
 )
 from tests.support.kvctl import kvctl
 
@@ -76,25 +75,17 @@ def test_each_option_reaches_the_request(node: FakeNode, line: str) -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ("--ttl 1m", "ttl=60 if-match=V idempotency-key=random"),
-        ("--if-match *", "if-match=V idempotency-key=random"),
+        ("--ttl 1m", "ttl=60 idempotency-key=random"),
+        ("--if-match *", "if-match=* idempotency-key=random"),
         (f"--if-match {'1' * 24}", f"if-match={'1' * 24} idempotency-key=random"),
         ("--if-none-match", "if-none-match=* idempotency-key=random"),
         ("--if-match * --idempotency-key i", "if-match=* idempotency-key=i"),
     ],
 )
 def test_the_options_of_merge_reach_the_request(node: FakeNode, options: str, words: str) -> None:
-    """The version that kvctl has read never replaces a stricter condition of the user."""
-    node.respond_with(value_response(b"{}"), problem(403, "forbidden"))
+    node.respond_with(problem(403, "forbidden"))
     kvctl("merge", "k", "-", *options.split(), stdin=b'{"a": 1}')
     assert describe_request(node.last_request) == {"PATCH", "/kv", "key=k", "a=1", *words.split()}
-
-
-def test_a_merge_with_if_match_creates_no_key(node: FakeNode) -> None:
-    """The exit code is that of any failed condition."""
-    node.respond_with(problem(404, "key-not-found"))
-    assert kvctl("merge", "k", "{}", "--if-match", "*").exit_code == 4
-    assert node.last_request.method == "GET"
 
 
 @pytest.mark.parametrize(

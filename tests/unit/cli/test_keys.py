@@ -264,25 +264,11 @@ def test_an_unknown_outcome_says_how_to_repeat_the_write(node: FakeNode) -> None
     assert "safe" in kvctl("put", "k", "v").stderr
 
 
-def test_a_repeated_merge_is_the_same_request(node: FakeNode) -> None:
-    """The message has the version that kvctl has added. With the user's idempotency key, it adds none."""
-    node.respond_with(value_response(b"{}"), UNKNOWN)
+def test_a_merge_is_one_request_that_can_be_repeated(node: FakeNode) -> None:
+    node.respond_with(UNKNOWN)
     message = kvctl("merge", "k", "{}").stderr
+    assert {request.method for request in node.requests} == {"PATCH"}
     assert node.last_request.headers["idempotency-key"] in message
-    assert f"--if-match {VERSION}" in message
-    node.respond_with(value_response(b"{}"), UNKNOWN)
-    kvctl("merge", "k", "{}", "--idempotency-key", "mine")
-    assert node.last_request.method == "PATCH"
-    assert "if-match" not in node.last_request.headers
-
-
-def test_a_merge_that_always_loses_ends(node: FakeNode) -> None:
-    """Each try has its own idempotency key, because the node saves a failed condition too."""
-    changed = problem(412, "condition-failed")
-    node.respond_with(lambda request: value_response(b"{}") if request.method == "GET" else changed)
-    assert kvctl("merge", "k", "{}").exit_code == 4
-    keys = [request.headers["idempotency-key"] for request in node.requests if request.method == "PATCH"]
-    assert len(set(keys)) == len(keys) > 1
 
 
 def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -139,7 +139,8 @@ async def test_a_write_replaces_the_expiry_and_an_update_keeps_it(
 ) -> None:
     """This also holds for a key that never expires."""
     cluster = FakeCluster()
-    await cluster.service.batch.transact([Write("a", b"1", ttl_s=old_ttl_s), operation])
+    value = b"{}" if getattr(operation, "merge", None) else b"1"
+    await cluster.service.batch.transact([Write("a", value, ttl_s=old_ttl_s), operation])
     assert cluster.store.entries["a"].expires_at_ms == (ttl_s and loop_ms() + 1000 * ttl_s)
 
 
@@ -253,7 +254,7 @@ async def test_large_values_fail_only_a_new_request_that_reads_too_many() -> Non
 async def test_retries_get_saved_results_of_any_size() -> None:
     """Each result exceeds the limit of a snapshot, so they are read one by one. No patch runs twice."""
     service = FakeCluster(settings=SMALL_LIMITS).service.batch
-    patches = [Patch(key, merge=b'"%s"' % (b"x" * 98), idempotency_key=key.encode()) for key in "abc"]
+    patches = [Patch(key, merge=b'{"":"%s"}' % (b"x" * 93), idempotency_key=key.encode()) for key in "abc"]
     first = await service.patch(patches)
     assert list(map(type, first)) == [Entry] * 3
     assert await service.patch(patches) == first
