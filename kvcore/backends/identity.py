@@ -78,6 +78,8 @@ class IdentityTracker:
             opened before `known` is set clears this event, and sets it after its first attempt, even if that fails.
         objection: Why the queue does not accept the store, or an empty string. A process does not become ready while
             there is an objection, because its settings may name the wrong database.
+        created_at_ms: When the store was created, in Unix milliseconds, or 0. A store with the capability SHARED sets
+            this, so that its fencing tokens are above those of the store that it has taken over from.
     """
 
     def __init__(self) -> None:
@@ -86,6 +88,7 @@ class IdentityTracker:
         self.compared = asyncio.Event()
         self.compared.set()
         self.objection = ""
+        self.created_at_ms = 0
         self._known_at_ms = 0
 
     def observe(self, identity: StoreIdentity) -> None:

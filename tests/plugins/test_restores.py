@@ -13,6 +13,7 @@ from typer.testing import Result
 from deploy.servers.nodes import running_node
 from deploy.servers.postgresql import PostgresServer, find_postgres_executable
 from kvcore.client import Client
+from kvcore_store_encryption.settings import parse_keys
 from tests.support.encrypted_nodes import new_key
 from tests.support.fixtures import required
 from tests.support.kvctl import kvctl
@@ -132,6 +133,16 @@ def postgres() -> Iterator[PostgresServer]:
         yield server
 
 
+@pytest.mark.slow
+def test_fencing_tokens_keep_growing_after_a_move_to_a_new_store(tmp_path, postgres):
+    """The new node has a queue, so its own start says nothing about earlier tokens."""
+    with running_node(Sqlite(tmp_path).settings) as node, Client(node.url) as client:
+        before = take_lock(client)
+
+    with running_node(Postgres(tmp_path, postgres).settings) as node, Client(node.url) as client:
+        assert take_lock(client) > before
+
+
 RESTORES = [
     # The encryption keys at the backup, after it, and of the restore; the old database; whether its tokens are kept.
     ("", "", "", "intact", True),
@@ -231,7 +242,9 @@ def test_an_operator_is_told_of_tokens_that_need_a_lost_key(tmp_path: Path) -> N
     assert restored.exit_code == 0
     assert "can read neither the backup nor the stored tokens" in restored.stderr
 
-    settings = service.settings | {"plugins.store_encryption.keys": spell("B plaintext")}
+    settings = service.settings | {
+        "plugins.store_encryption.keys": spell("B") + f" lost:{next(iter(parse_keys(KEYS['A'])))}"
+    }
     examined = kvctl("doctor", *(f"--set={name}={value}" for name, value in settings.items()))
     assert examined.exit_code == 0
     assert re.search(r"warning +stored tokens: .*kvctl token reset", examined.stdout, re.DOTALL)

@@ -152,6 +152,7 @@ class Servers:
         if self._chosen is not None and self._chosen.identity != connection.identity:
             logger.info("the store is now %s, on timeline %d", connection.address, connection.timeline)
         self._chosen = connection
+        self._tracker.created_at_ms = connection.created_at_ms
 
     def warnings(self) -> list[str]:
         """Return a warning for each primary besides the one in use."""
@@ -291,13 +292,13 @@ class Servers:
 
 
 async def identify(connection: Connection) -> None:
-    """Check the schema, and set `identity`, `replaced_by` and `round_trip_s` of a connection.
+    """Check the schema, and set `identity`, `created_at_ms`, `replaced_by` and `round_trip_s` of a connection.
 
     Raises:
         psycopg.Error: This version cannot use the schema.
     """
     await check(connection)
-    ((seed, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
+    ((seed, accepted_at_ms, replaced_by, connection.created_at_ms),) = await connection.run("identity", prepare=False)
     connection.round_trip_s = time.monotonic() - connection.waiting_since
 
     # A dump copies the seed, so the id also includes the cluster, the database and the schema. A copy then counts as
