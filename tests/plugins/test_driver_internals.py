@@ -2,8 +2,8 @@
 
 pyproject.toml allows only tested minor versions of each driver, and the tox environment `newest` tries the latest
 release. To allow a later version, raise its cap in pyproject.toml, and run `scripts/update_constraints.sh` and
-`./test.sh -e plugins -- --slow`. That run also covers psycopg's `generators.execute` and `error_from_result`, which
-need a server.
+`./test.sh -e plugins -- --slow`. That run also covers psycopg's `generators` and `error_from_result`, which need
+a server.
 """
 
 from __future__ import annotations

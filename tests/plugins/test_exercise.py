@@ -35,6 +35,7 @@ PGWIRE_NOT_FOR_CLIENTS = {
     "kvctl store": "accept applied_migrations columns own_schemas public_grants record_migration visible",
     "the doctor's checks of servers": "long_transactions privileges replication",
     "a failover, or a server with limits": "log_watermarks_without_wal mark_replaced stalled",
+    "a node that freezes": "end_frozen",
     "the timers of a node": "purge_reports save_report",
     "the end of the retention": "raise_horizon trim_log",
     "ranges without an end, while a client's ranges end before the history": "scan_rest scan_rest_reverse",
@@ -109,7 +110,7 @@ class TestPgwire:
     def test_it_reaches_every_statement(self, kvcore_url: str, dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """A new statement needs a step of the self-test, or a reason in `PGWIRE_NOT_FOR_CLIENTS`."""
         reached: set[str] = set()
-        for method in ("run", "render"):
+        for method in ("run", "bind"):
             monkeypatch.setattr(Connection, method, recording(getattr(Connection, method), reached))
 
         result = kvctl("doctor", "--exercise", "--url", kvcore_url)

@@ -15,29 +15,26 @@ from typing import Any, Final, Literal, LiteralString
 
 import msgspec
 import psycopg
-from psycopg import AsyncClientCursor, AsyncConnection, abc, generators, waiting
-from psycopg.adapt import Transformer
-from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg import AsyncClientCursor, AsyncConnection, abc, waiting
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
 from kvcore.plugin import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, note_statement, unavailable
 from kvcore_store_cockroach.long_keys import with_index_keys
+from kvcore_store_cockroach.pipeline import Pipeline, Statement, number_parameters
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, COCKROACH_VARIABLES, statement
 from kvcore_store_cockroach.target import ServerAddress, Target
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """The first statements of a script on PostgreSQL, which runs all statements of one message as one transaction."""
-_PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
+COMMIT: Final = Statement(b"COMMIT")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 """How long a command of kvctl waits for a free connection."""
-_SCRIPT_PARTS: Final = ("lock_keys", "snapshot", "delete_placeholders", "insert_results", "write_locked")
-"""The statements that a transaction can use. They are prepared together."""
-_PARSER_SQLSTATES: Final = ("42601", "0A000")
-"""Syntax that is wrong, or that the server does not support."""
 _TEMPORARY_SQLSTATES: Final = ("08", "53", "57", "58", "42704")
 """A lost connection, a lack of resources, a cancellation, a system error, or a pooler that has switched servers."""
 _LIMITS: Final = {
@@ -100,7 +97,7 @@ class Connection(AsyncConnection[TupleRow]):
     lose. Instead the connection is closed or, if it belongs to the pool, left for `Database` to deal with.
 
     **Poolers.** Behind a pooler such as PgBouncer, each transaction may run in a different session, which other
-    programs use too. So no statement is prepared there. Each statement is sent in one message together with its
+    programs use too. So no statement is prepared there. Each statement is sent in one pipeline together with its
     settings, and these last only until the end of its transaction.
     """
 
@@ -116,6 +113,7 @@ class Connection(AsyncConnection[TupleRow]):
     database: str
     schema: str
     identity: StoreIdentity
+    created_at_ms: int
     replaced_by = ""
     """If this is a former primary, the identity of the server that has replaced it: see `servers`."""
     started_at = ""
@@ -136,9 +134,8 @@ class Connection(AsyncConnection[TupleRow]):
     """
     limit: int | None = None
     """How many connections the role and the database allow, or None if there is no known limit."""
-    templates: dict[str, tuple[bytes, Sequence[str]]]
-    """The text and the parameter names of each statement that `render` has seen."""
-    quoter: abc.Transformer
+    own_pipeline: Pipeline
+    dumper: abc.Transformer
 
     @property
     def was_dropped(self) -> bool:
@@ -176,40 +173,34 @@ class Connection(AsyncConnection[TupleRow]):
 
     async def finish_statement(self) -> None:
         """Wait for the end of a statement whose caller was cancelled, and roll back. Raises `psycopg.Error`."""
-        await self._read_results()
+        await self.wait(self.own_pipeline.finish())
         await self.release_locks()
 
     async def run(
-        self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True, is_configured: bool = False
+        self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True
     ) -> Sequence[TupleRow]:
         """Run the statement `<name>.sql` and return its rows.
 
         With `prepare`, the first use on a connection takes one more round trip, and later uses are faster.
-        `is_configured` says that a transaction is open, and has the session variables.
         """
-        name = self._choose_variant(name)
-        text = statement(name, self.server.kind)
-        if parameters and self.server.kind == "PostgreSQL":
-            parameters = with_index_keys(parameters)
+        # A pooler may give each transaction another session, so send the session variables with the statement.
+        if self.is_behind_pooler and self.pgconn.transaction_status == TransactionStatus.IDLE:
+            try:
+                return await self.send([*self.build_begin(), self.bind(name, parameters), COMMIT])
+            finally:
+                await self.release_locks()
 
+        name = self._choose_variant(name)
         try:
-            # A pooler may give each transaction another session, so send the session variables with the statement.
-            if self.is_behind_pooler and not is_configured:
-                return await self.configure(text, parameters)
-            cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
+            text = statement(name, self.server.kind)
+            cursor = await self.execute(text, parameters and self._adapt_keys(parameters), prepare=prepare, binary=True)
             return await cursor.fetchall()
         except psycopg.Error as error:
             note_statement(error, name)
             raise
 
-    async def run_after(self, script: bytes, name: str) -> Sequence[TupleRow]:
-        """Run a script and then the statement `<name>.sql`, in one round trip. The statement has no parameters."""
-        name = self._choose_variant(name)
-        try:
-            return await self.send(script + await self.render(name, {}))
-        except psycopg.Error as error:
-            note_statement(error, name)
-            raise
+    def _adapt_keys(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        return with_index_keys(parameters) if self.server.kind == "PostgreSQL" else parameters
 
     def _choose_variant(self, name: str) -> str:
         # A PostgreSQL server whose timeline is unknown forbids the WAL functions.
@@ -217,15 +208,13 @@ class Connection(AsyncConnection[TupleRow]):
             return "log_watermarks_without_wal"
         return name
 
-    async def configure(
-        self, query: LiteralString = "", parameters: dict[str, Any] | None = None
-    ) -> Sequence[TupleRow]:
+    async def configure(self, query: LiteralString = "") -> Sequence[TupleRow]:
         """Set the session variables on PostgreSQL, then run `query` in the same transaction and return its rows.
 
         Raises:
             StandbyError: The server is a standby.
         """
-        results = await self.run_script(_BEGIN + statement("session") + query, self._session | (parameters or {}))
+        results = await self.run_script(_BEGIN + statement("session") + query, self._session)
         # The first result is the single row of session.sql. The last result belongs to `query`.
         ((is_standby, self.started_at, _),) = results[0]
         if is_standby:  # a standby may be behind, and its old entries would get into the cache
@@ -240,112 +229,50 @@ class Connection(AsyncConnection[TupleRow]):
         return {"schema": self.schema, "is_local": self.is_behind_pooler, "started_at": self.started_at}
 
     async def run_script(self, text: LiteralString, parameters: dict[str, Any] | None = None) -> list[list[TupleRow]]:
-        """Run several statements in one round trip. Return the rows of each query among them."""
+        """Run several statements in one round trip. Return the rows of each query among them.
+
+        The parameters become a part of the text, which the server may log. So they must have no key and no value.
+        """
         cursor = await AsyncClientCursor(self).execute(text, parameters)
         return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
 
-    async def send(self, script: bytes, names: Sequence[str] = ()) -> list[TupleRow]:
-        """Run a script that was built with `render` in one round trip, and return the rows of its last statement.
+    def bind(self, name: str, parameters: dict[str, Any] | None = None) -> Statement:
+        """Return the statement `<name>.sql` with its parameters, for `send`."""
+        name = self._choose_variant(name)
+        text, names = number_parameters(statement(name, self.server.kind))
+        parameters = self._adapt_keys(parameters or {})
+        values = self.dumper.dump_sequence([parameters[each] for each in names], [PyFormat.BINARY] * len(names))
+        return Statement(text, name, values, self.dumper.types or ())
 
-        This bypasses the cursors of psycopg, which would use more CPU time than the server does for a small
-        transaction. `names` has the name of each statement, for errors.
-        """
-        self.pgconn.send_query(script)
-        return await self._read_results(names)
-
-    async def _read_results(self, names: Sequence[str] = ()) -> list[TupleRow]:
-        """Wait for the statements that were sent. Raise the first error, or return the rows of the last statement."""
-        results = await self.wait(generators.execute(self.pgconn))
-        *_, last = results
-        for index, result in enumerate(results):
-            if result.status == ExecStatus.FATAL_ERROR:
-                error = psycopg.errors.error_from_result(result)
-                # The server parses the whole script first, so any statement's syntax error is the first result.
-                may_be_from_parser = index == 0 and error.sqlstate in _PARSER_SQLSTATES
-                candidates = names if may_be_from_parser else names[index : index + 1]
-                note_statement(error, *candidates)
-                raise error
-
-        if not last.ntuples:
+    async def send(self, statements: Sequence[Statement]) -> list[TupleRow]:
+        """Run statements in one round trip, and return the rows of the last query among them."""
+        # A prepared statement belongs to one session, which a pooler may change. CockroachDB can forget a statement
+        # that a failed pipeline has prepared.
+        keep_prepared = self.server.kind == "PostgreSQL" and not self.is_behind_pooler
+        self.own_pipeline.start(statements, keep_prepared=keep_prepared)
+        result = await self.wait(self.own_pipeline.finish())
+        if result is None or not result.ntuples:
             return []
-        transformer = Transformer(self)  # not reused, because it would keep the last result in memory
-        transformer.set_pgresult(last)
-        return transformer.load_rows(0, last.ntuples, tuple)
 
-    async def render(self, name: str, parameters: dict[str, Any]) -> bytes:
-        """Return the statement `<name>.sql` with its parameters filled in, as a part of a script for `send`.
+        loader = Transformer(self)  # not reused, because it would keep the last result in memory
+        loader.set_pgresult(result)
+        return loader.load_rows(0, result.ntuples, tuple)
 
-        Without a pooler, the statement is prepared at its first use, and the result is only an EXECUTE command.
-        """
-        if name not in self.templates:
-            await self._add_templates(name)
-
-        if self.server.kind == "PostgreSQL":
-            parameters = with_index_keys(parameters)
-
-        template, names = self.templates[name]
-        return template % {name.encode(): self.quoter.as_literal(parameters[name]) for name in names}
-
-    async def _add_templates(self, first: str) -> None:
-        """Prepare the statement `first`, and all other statements that a transaction can use.
-
-        This takes one round trip. With a round trip for each, the connection's first transaction could miss its
-        deadline.
-        """
-        script = ""
-        missing = sorted({first, *_SCRIPT_PARTS} - self.templates.keys())
-        for name in missing:
-            text = statement(name, self.server.kind)
-            # For the parameter "%(limit)b::int8", this maps "limit" to "::int8".
-            types = dict(_PARAMETER.findall(text))
-            names = list(types)
-            # A prepared statement belongs to one session. So behind a pooler, the template is the whole statement.
-            if not self.is_behind_pooler:
-                script += f"PREPARE kvcore_{name} AS\n{_number_parameters(text, names)}"
-                arguments = ", ".join(f"%({parameter})b{types[parameter]}" for parameter in names)
-                text = f"EXECUTE kvcore_{name}({arguments});" if names else f"EXECUTE kvcore_{name};"
-            self.templates[name] = text.encode(), names
-
-        if script:
-            try:
-                await self.send(script.encode(), missing)
-            except psycopg.Error:
-                await self.close()  # we cannot tell which of the statements were prepared
-                raise
-
-    async def render_begin(self, idle_timeout_ms: int) -> bytes:
-        """Return a script that begins a transaction.
-
-        The server rolls the transaction back if this process sends nothing for `idle_timeout_ms`.
-        """
-        if self.server.kind == "CockroachDB":
-            return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
-
-        script = b"BEGIN;"
+    def build_begin(self, mode: bytes = b"ISOLATION LEVEL READ COMMITTED") -> list[Statement]:
+        """Return the statements that begin a transaction on PostgreSQL, with the session variables."""
+        statements = [Statement(b"BEGIN " + mode)]
         if self.is_behind_pooler:
-            script += _BEGIN.encode() + await self.render("session", self._session)
-        return script + await self.render("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})
-
-    async def render_begin_snapshot(self) -> bytes:
-        """Return a script that begins a transaction on PostgreSQL in which all statements read the same snapshot."""
-        script = b"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;"
-        if self.is_behind_pooler:
-            script += b"SET LOCAL statement_timeout = '30s';" + await self.render("session", self._session)
-        return script
+            statements += Statement(b"SET LOCAL statement_timeout = '30s'"), self.bind("session", self._session)
+        return statements
 
     async def release_locks(self) -> None:
         """Roll back the open transaction, if there is any. If that fails, close the connection."""
         if self.closed or self.pgconn.transaction_status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
             return
         try:
-            await self.send(b"ROLLBACK")  # the driver's own rollback drops all prepared statements
+            await self.send([Statement(b"ROLLBACK")])  # the driver's own rollback drops all prepared statements
         except psycopg.Error:
             await self.close()
-
-
-def _number_parameters(text: str, names: list[str]) -> str:
-    """Replace named parameters with numbered parameters for PREPARE: `%(keys)b::text[]` becomes `$1::text[]`."""
-    return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}{match[2]}", text)
 
 
 async def connect_to_any(
@@ -432,8 +359,8 @@ async def connect(
     connection.lacks_tls = target.expects_tls and is_tcp and not connection.pgconn.ssl_in_use
     connection.address = address
     connection.opened_at = time.monotonic()
-    connection.templates = {}
-    connection.quoter = Transformer(connection)
+    connection.own_pipeline = Pipeline(connection.pgconn)
+    connection.dumper = Transformer(connection)
     connection.add_notice_handler(partial(_on_notice, weakref.proxy(connection)))
 
     try:

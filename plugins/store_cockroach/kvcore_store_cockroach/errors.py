@@ -151,14 +151,10 @@ def _guess_state_class(error: psycopg.Error) -> str:
     return "08"  # the connection has failed
 
 
-def note_statement(error: psycopg.Error, *names: str) -> None:
-    """Make `classify_error` name `<name>.sql` if the server finds it unsupported or invalid, or fails internally.
-
-    Pass several names if any of these statements may have failed.
-    """
-    if names and (error.sqlstate or "").startswith(("0A", "42", "XX")):
-        files = " or ".join(f"{name}.sql" for name in dict.fromkeys(names))
-        vars(error)["location"] = f"in {files}"  # not `add_note`, by which `schema` marks a failed migration
+def note_statement(error: psycopg.Error, name: str) -> None:
+    """Make `classify_error` name `<name>.sql` if the server finds it unsupported or invalid, or fails internally."""
+    if name and (error.sqlstate or "").startswith(("0A", "42", "XX")):
+        vars(error)["location"] = f"in {name}.sql"  # not `add_note`, by which `schema` marks a failed migration
 
 
 def format_error(error: psycopg.Error) -> str:

@@ -48,5 +48,8 @@ async def _wait_for_writers(database: Database) -> None:
     writers = set(await database.run("writers"))
     delays = exponential_delays(0.002, _MAX_POLL_S)
     while writers:
-        await asyncio.sleep(next(delays))  # the database does not announce the end of a transaction, so poll
+        delay_s = next(delays)
+        await asyncio.sleep(delay_s)  # the database does not announce the end of a transaction, so poll
+        if delay_s == _MAX_POLL_S:
+            await database.run("end_frozen", {"only_blockers": False})
         writers.intersection_update(await database.run("writers"))

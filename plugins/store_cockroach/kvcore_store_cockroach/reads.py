@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import accumulate
 from typing import Any, Final
 
@@ -11,7 +10,8 @@ from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
 from kvcore.plugin import MAX_READ_BYTES, ChangeRecord, ChangeRecordHeader, Entry, HighWatermarks, RecordId
-from kvcore_store_cockroach.connection import Connection
+from kvcore_store_cockroach.connection import COMMIT, Connection
+from kvcore_store_cockroach.pipeline import Statement
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 
 _MAX_STATEMENT_BYTES: Final = 2 * MAX_READ_BYTES
@@ -19,8 +19,9 @@ _MAX_STATEMENT_BYTES: Final = 2 * MAX_READ_BYTES
 _UNLIMITED: Final = 1 << 62
 _IDS_PER_PARTITION: Final = 1 << 48
 """The id of a row in `kvcore_changes` is its partition times this, plus its number."""
-_IDLE_TIMEOUT: Final = b"SET LOCAL idle_in_transaction_session_timeout = '30s';"
+_IDLE_TIMEOUT: Final = Statement(b"SET LOCAL idle_in_transaction_session_timeout = '30s'")
 """Ends the snapshot of a node that hangs. On PostgreSQL, session.sql sets this."""
+_SNAPSHOT_MODE: Final = b"ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _MAX_RESTARTS: Final = 8
 
 
@@ -81,7 +82,7 @@ class _SnapshotReads(Reads):
     """The reads of an open transaction, whose first statement has read the high watermarks."""
 
     def __init__(self, connection: Connection, watermarks: HighWatermarks) -> None:
-        super().__init__(partial(connection.run, is_configured=True))
+        super().__init__(connection.run)
         self._watermarks = watermarks
 
     async def log_watermarks(self) -> HighWatermarks:
@@ -91,26 +92,26 @@ class _SnapshotReads(Reads):
 async def read_in_transaction[T](read: Callable[[Reads], Awaitable[T]], connection: Connection) -> T:
     """Make one attempt at `ChangeLog.log_snapshot`. Raises `psycopg.Error`."""
 
-    async def read_between(begin: bytes, end: bytes) -> T:
-        watermarks = _parse_watermarks(await connection.run_after(begin, "log_watermarks"))
+    async def read_between(begin: list[Statement], end: list[Statement]) -> T:
+        watermarks = _parse_watermarks(await connection.send([*begin, connection.bind("log_watermarks")]))
         result = await read(_SnapshotReads(connection, watermarks))
         await connection.send(end)
         return result
 
     try:
         if connection.server.kind == "PostgreSQL":
-            return await read_between(await connection.render_begin_snapshot(), b"COMMIT")
+            return await read_between(connection.build_begin(_SNAPSHOT_MODE), [COMMIT])
 
         # On CockroachDB, a read fails if it meets a write that is so recent that the clocks cannot tell which came
         # first. A new transaction would meet the next such write of a busy key. A restart at the savepoint keeps the
         # transaction's limit for what is recent, and so gets past these writes:
         # https://www.cockroachlabs.com/docs/stable/advanced-client-side-transaction-retries
-        begin = b"BEGIN READ ONLY; SAVEPOINT cockroach_restart;" + _IDLE_TIMEOUT
-        end = b"RELEASE SAVEPOINT cockroach_restart; COMMIT"
+        begin = [Statement(b"BEGIN READ ONLY"), Statement(b"SAVEPOINT cockroach_restart"), _IDLE_TIMEOUT]
+        end = [Statement(b"RELEASE SAVEPOINT cockroach_restart"), COMMIT]
         for _ in range(_MAX_RESTARTS):
             with suppress(psycopg.errors.SerializationFailure):
                 return await read_between(begin, end)
-            begin = b"ROLLBACK TO SAVEPOINT cockroach_restart;" + _IDLE_TIMEOUT
+            begin = [Statement(b"ROLLBACK TO SAVEPOINT cockroach_restart"), _IDLE_TIMEOUT]
         return await read_between(begin, end)
     finally:
         await connection.release_locks()

@@ -231,7 +231,7 @@ async def _migrate_between_requests(connection: Connection, settings: PgwireSett
 
 async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) -> list[str]:
     """Apply the missing migrations in one transaction, and return their names. A lock makes other runs wait."""
-    names = {"names": sql.TextArray(tables(connection.server))}
+    names = {"names": list(tables(connection.server))}
     async with connection.transaction():
         await connection.configure("SET LOCAL statement_timeout = 0")
         await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_ADVISORY_LOCK_ID])

@@ -1,8 +1,4 @@
-"""Transactions in two round trips: the first locks the keys and reads them, and the second writes and commits.
-
-Each round trip is a single message with several statements. A pipeline of separate messages would not be safe: the
-server's idle timeout does not run in the middle of a pipeline, so a node that froze there would keep its locks forever.
-"""
+"""Transactions in two round trips: the first locks the keys and reads them, and the second writes and commits."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,14 +11,9 @@ from psycopg.types.numeric import Int8
 
 from kvcore.plugin import ZERO, Commit, Entry, RejectedByStoreError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
-from kvcore_store_cockroach.connection import Connection
-from kvcore_store_cockroach.errors import (
-    IDLE_REMEDY,
-    SlowTransactionError,
-    WrongServerError,
-    format_error,
-    note_statement,
-)
+from kvcore_store_cockroach.connection import COMMIT, Connection
+from kvcore_store_cockroach.errors import IDLE_REMEDY, SlowTransactionError, WrongServerError, format_error
+from kvcore_store_cockroach.pipeline import Statement
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
@@ -92,10 +83,12 @@ class TransactionRunner:
         self._idle_timeout_ms = max(timeout_ms, min(2 * timeout_ms, _MAX_DOUBLED_TIMEOUT_MS))
 
         try:
-            script = await connection.render_begin(timeout_ms)
-            script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
-            script += await connection.render("snapshot", self._snapshot_parameters)
-            snapshot = self._parse_snapshot(await _send(connection, script, ["lock_keys", "snapshot"]))
+            statements = [
+                *_build_begin(connection, timeout_ms),
+                connection.bind("lock_keys", {"keys": TextArray(self._transaction.keys)}),
+                connection.bind("snapshot", self._snapshot_parameters),
+            ]
+            snapshot = self._parse_snapshot(await _send(connection, statements))
             self._check_acceptance(connection)
 
             commit = self._decide(snapshot)
@@ -149,19 +142,17 @@ class TransactionRunner:
             if reason:
                 raise RejectedByStoreError(reason)
 
-        script = b""
-        names = []
+        statements = []
         for name, parameters in self._build_statements(snapshot, commit):
-            script += await connection.render(name, parameters)
-            names.append(name)
+            statements.append(connection.bind(name, parameters))
             # If the connection has been dropped, send now, so that the error comes before COMMIT. The transaction can
             # then start again, instead of ending with an unknown outcome.
-            if len(script) > _MESSAGE_BYTES or connection.was_dropped:
-                await _send(connection, script, names)
-                script, names = b"", []
+            if sum(statement.size_bytes for statement in statements) > _MESSAGE_BYTES or connection.was_dropped:
+                await _send(connection, statements)
+                statements = []
 
         self._has_sent_commit = True
-        await _send(connection, script + b"COMMIT", names)
+        await _send(connection, [*statements, COMMIT])
 
     def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield the names and parameters of the statements of a commit.
@@ -189,13 +180,16 @@ class TransactionRunner:
             yield "write_locked", build_entry_parameters(writes, partition)
 
 
-async def _send(connection: Connection, script: bytes, names: Sequence[str]) -> Sequence[TupleRow]:
-    """Run a script, and return the rows of its last statement. An error names all the statements in `names`."""
-    if connection.server.kind == "CockroachDB" and len(script) > _MAX_COCKROACH_MESSAGE_BYTES:
-        raise RejectedByStoreError("the keys of the transaction are too large for CockroachDB")
+def _build_begin(connection: Connection, idle_timeout_ms: int) -> list[Statement]:
+    """Return the statements that begin a transaction, which the server ends if this process is silent for too long."""
+    if connection.server.kind == "CockroachDB":
+        timeout = b"SET LOCAL idle_in_transaction_session_timeout = '%dms'" % idle_timeout_ms
+        return [Statement(b"BEGIN"), Statement(timeout)]
+    return [*connection.build_begin(), connection.bind("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})]
 
-    try:
-        return await connection.send(script)
-    except psycopg.Error as error:
-        note_statement(error, *names)
-        raise
+
+async def _send(connection: Connection, statements: Sequence[Statement]) -> Sequence[TupleRow]:
+    is_cockroachdb = connection.server.kind == "CockroachDB"
+    if is_cockroachdb and any(statement.size_bytes > _MAX_COCKROACH_MESSAGE_BYTES for statement in statements):
+        raise RejectedByStoreError("the keys of the transaction are too large for CockroachDB")
+    return await connection.send(statements)

@@ -187,7 +187,7 @@ async def test_a_snapshot_restarts_at_its_savepoint_after_a_conflict(
 
     async def read(view):
         if next(remaining, None) is not None:
-            await view._run.func.__self__.execute("DO $$ BEGIN RAISE serialization_failure; END $$")
+            await view._run.__self__.execute("DO $$ BEGIN RAISE serialization_failure; END $$")
         return await view.get(["key"])
 
     await store.apply([put("key")])

@@ -13,7 +13,6 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Limits
 from kvcore.testing.waiting import read_all
 from kvcore_store_cockroach import CockroachSettings
-from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.store import PgwireStore
 from tests.plugins.store_cockroach import test_conformance as ours
 from tests.plugins.store_cockroach.calls import postgresql_only, query
@@ -60,10 +59,7 @@ class TestReadCommitted(ours.TestPgwireStore):
 
     @pytest.fixture(autouse=True)
     def _read_committed(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        async def render_begin(_: Connection) -> bytes:
-            return b"BEGIN READ ONLY;"
-
-        monkeypatch.setattr(Connection, "render_begin_snapshot", render_begin)
+        monkeypatch.setattr("kvcore_store_cockroach.reads._SNAPSHOT_MODE", b"READ ONLY")
 
 
 class _ReadsEverything(PgwireStore):

@@ -96,12 +96,12 @@ def test_a_message_that_can_quote_data_is_not_public(sqlstate: str) -> None:
 
 @pytest.mark.parametrize("broken", ["snapshot", "write_locked"])
 @pytest.mark.parametrize(
-    "text", ["SELECT FROM FROM;", "SELECT current_setting(%(NAME)b::text[]::text);"], ids=["PREPARE", "EXECUTE"]
+    "text", ["SELECT FROM FROM;", "SELECT current_setting(%(NAME)b::text[]::text);"], ids=["parse", "execute"]
 )
 async def test_a_transaction_names_its_broken_statement(
     store: PgwireStore, monkeypatch: pytest.MonkeyPatch, broken: str, text: str
 ) -> None:
-    """The statement is not the first of its script."""
+    """The statement is not the first of its pipeline."""
     text = text.replace("NAME", "other_keys" if broken == "snapshot" else "keys")
     monkeypatch.setattr(
         "kvcore_store_cockroach.connection.statement",

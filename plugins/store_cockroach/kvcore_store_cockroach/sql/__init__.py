@@ -17,14 +17,12 @@ To add a migration, follow docs/extend/releases.md, and these rules:
 """
 
 import re
-from base64 import b64encode
-from binascii import hexlify
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
 
 import psycopg
-from psycopg.adapt import AdaptersMap, Dumper
+from psycopg.adapt import AdaptersMap
 from psycopg.pq import Format
 
 COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
@@ -37,8 +35,6 @@ COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
 )
 _FOLDER: Final = resources.files(__package__)
-_MAX_HEX_BYTES: Final = 1024
-"""Values up to this size are sent in hex, which the server parses faster. Larger values use the shorter base64."""
 _LIVE_KEY: Final = "(CASE WHEN deleted_at_ms IS NULL THEN key END)"
 _FRAGMENTS: Final = {
     # Text that sorts by its bytes.
@@ -109,47 +105,8 @@ class Int8Array(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
-# These classes format the arrays as SQL text, for the scripts of transactions. The driver's own dumpers inspect each
-# item, which is many times slower.
-
-
-class _TextArrayDumper(Dumper):
-    def dump(self, obj: TextArray) -> bytes:
-        items = ["NULL" if item is None else '"' + item.replace("\\", "\\\\").replace('"', '\\"') + '"' for item in obj]
-        text = ",".join(items)
-        if "\0" in text:  # quoting would cut the text off there
-            raise psycopg.DataError("text cannot contain NUL")
-        return b"{%b}" % text.encode()
-
-
-class _Int8ArrayDumper(Dumper):
-    def dump(self, obj: Int8Array) -> bytes:
-        return b"{%b}" % b",".join([b"NULL" if item is None else b"%d" % item for item in obj])
-
-
-class _ByteaArrayDumper(Dumper):
-    """Writes an expression `ARRAY[...]`. In an array literal, each value would have to be escaped twice."""
-
-    def dump(self, obj: ByteaArray) -> bytes:
-        return b"ARRAY[%b]" % b",".join(map(_quote_bytes, obj))
-
-    def quote(self, obj: ByteaArray) -> bytes:
-        return self.dump(obj)
-
-
-def _quote_bytes(value: bytes | None) -> bytes:
-    if value is None:
-        return b"NULL::bytea"
-    if len(value) <= _MAX_HEX_BYTES:
-        return rb"E'\\x%b'::bytea" % hexlify(value)  # E'...' means the same whatever standard_conforming_strings is
-    return b"decode('%b', 'base64')" % b64encode(value)
-
-
 ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 """The adapters of the driver, and those for the types above."""
-ADAPTERS.register_dumper(TextArray, _TextArrayDumper)
-ADAPTERS.register_dumper(Int8Array, _Int8ArrayDumper)
-ADAPTERS.register_dumper(ByteaArray, _ByteaArrayDumper)
 # The numbers are the ids of these array types in pg_type. They are the same on CockroachDB.
 for _type, _oid in ((TextArray, 1009), (ByteaArray, 1001), (Int8Array, 1016)):
     ADAPTERS.register_dumper(_type, ADAPTERS.get_dumper_by_oid(_oid, Format.BINARY))

@@ -18,6 +18,7 @@ FROM (
         ('default_transaction_isolation', 'read committed'),
         ('row_security', 'off'), -- raise an error instead of silently hiding rows
         ('array_nulls', 'on'),
+        ('log_parameter_max_length_on_error', '0'), -- the parameters are keys and values
 
         -- After a timeout, the node closes the connection. This makes the server notice it, and abort the statement.
         -- Windows does not support the check.
