@@ -38,7 +38,11 @@ _SKIP_REASONS: Final = {
     "deleted": "the key was deleted since",
     "too-old": "it is older than the deletes that the store remembers",
 }
-_EXPLANATIONS: Final = {"superseded": "the key has a newer write", "expired": "its TTL has ended"}
+_EXPLANATIONS: Final = {
+    "stored": "the key has this value now",
+    "superseded": "the key keeps its newer write, and the dead letter is removed",
+    "expired": "its TTL has ended, so it has not changed the key",
+}
 
 cache = typer.Typer(name="cache", help="Show or clear the cache.", no_args_is_help=True, rich_markup_mode=None)
 queue = typer.Typer(name="queue", help="Show the queue.", no_args_is_help=True, rich_markup_mode=None)
@@ -234,17 +238,17 @@ def replay(
     connection: Connection,
     ids: Ids = None,
     select_all: All = False,
-    force: Annotated[bool, typer.Option("--force", help="Skip nothing, even if a deleted key comes back.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Store a write even if a deleted key may come back.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Write dead letters again.
 
     Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
-    newer values. The command names each write that is not stored, because it is superseded, has expired, or stays a
-    dead letter.
+    newer values. The command names each dead letter, and says what has happened to its key.
 
-    A write stays if it is refused again, and the exit code is then 1. It also stays, as skipped, if its key was deleted
-    since, or if the store cannot tell any more. The exit code for that is 4.
+    A write stays a dead letter unless it is stored, or superseded by a newer write. If it is refused again, the exit
+    code is 1. If its TTL has ended, or if it is skipped because its key was or may have been deleted since, the exit
+    code is 4. --force cannot store a write while the store has a newer delete of that very key.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b
@@ -253,31 +257,33 @@ def replay(
     _require_ids_or_all(ids, select_all=select_all)
     report = _ReplayReport()
     with connection.open() as client:
-        action = partial(client.admin.replay, force=force, on_skip=report.add_skipped, on_result=report.add_result)
         try:
-            count = _settle(client, action, "replayed", ids) - report.duplicates
+            count = _settle(client, partial(report.replay, client, force=force), "replayed", ids) - report.duplicates
         except BaseException:  # also Ctrl-C; raised again, after the results that a second run would not find
-            for line in report.describe_unstored():
+            for line in report.describe():
                 print_message(line)
             raise
 
     results, skipped = list(report.results.values()), list(report.skipped.values())
     counts = Counter[str](item.result for item in results)
-    details = ", ".join(f"{counts[name]} {name}" for name in ("stored", *_EXPLANATIONS) if counts[name])
-    summary = f"replayed {count}" + (f" ({details})" if counts.keys() & _EXPLANATIONS.keys() else "")
-    summary += f", refused {counts['refused']}" if counts["refused"] else ""
-    summary += f", skipped {len(skipped)}" if skipped else ""
+    summary = [f"replayed {count - counts['superseded']}"]
+    summary += [f"{name} {counts[name]}" for name in ("superseded", "expired", "refused", "skipped") if counts[name]]
     members = {"replayed": count, "results": results} | ({"skipped": skipped} if skipped else {})
-    show(members, "\n".join([*report.describe_unstored(), summary]), as_json=as_json)
+    show(members, "\n".join([*report.describe(), ", ".join(summary)]), as_json=as_json)
 
-    if skipped:
-        print_message("the skipped writes are still dead letters: discard them, or replay them with --force")
+    if counts["expired"] or skipped:
+        print_message(
+            "the expired and skipped writes are still dead letters: discard them. To keep a value, first save it with"
+            " `kvctl dead-letters show ID --output FILE`"
+        )
+    if any(letter.can_force for letter in skipped):
+        print_message("to store the marked writes although their keys may have been deleted, replay them with --force")
     if counts["refused"]:
         print_message("the refused writes are still dead letters: correct the cause and replay them, or discard them")
         raise typer.Exit(ExitCode.FAILED)
 
-    _exit_if_missing(ids, count + len(skipped))
-    if skipped:
+    _exit_if_missing(ids, count + counts["expired"] + len(skipped))
+    if counts["expired"] or skipped:
         raise typer.Exit(ExitCode.CONDITION_FAILED)
 
 
@@ -292,26 +298,39 @@ class _ReplayReport:
         self.results: dict[str, ReplayResult] = {}
         self.skipped: dict[str, SkippedLetter] = {}
         self.duplicates = 0
+        self._missing: list[str] = []
 
-    def add_result(self, result: ReplayResult) -> None:
+    def replay(self, client: Client, ids: Sequence[str], *, force: bool) -> int:
+        """Replay letters, and add their results."""
+        count = client.admin.replay(ids, force=force, on_skip=self._add_skipped, on_result=self._add_result)
+        self._missing += [id_ for id_ in dict.fromkeys(ids) if id_ not in self.results]
+        return count
+
+    def _add_result(self, result: ReplayResult) -> None:
         earlier = self.results.get(result.id)
         if earlier is None or earlier.stays:
             self.results[result.id] = result
         elif not result.stays:
             self.duplicates += 1
 
-    def add_skipped(self, letter: SkippedLetter) -> None:
+    def _add_skipped(self, letter: SkippedLetter) -> None:
         self.skipped[letter.id] = letter
 
-    def describe_unstored(self) -> list[str]:
-        """Return a line for each dead letter that was not stored."""
-        rows: list[tuple[str, str, str, str]] = [
-            (item.result, item.id, item.key, _EXPLANATIONS.get(item.result, item.reason))
-            for item in self.results.values()
-            if item.result not in ("stored", "skipped")
+    def describe(self) -> list[str]:
+        """Return a line for each dead letter."""
+        lines = [
+            f"{item.result} {item.id} {format_key(item.key)}: {self._explain(item)}" for item in self.results.values()
         ]
-        rows += [("skipped", item.id, item.key, _SKIP_REASONS[item.reason]) for item in self.skipped.values()]
-        return [escape_line(f"{result} {id_} {format_key(key)}: {_one_line(why)}") for result, id_, key, why in rows]
+        lines += [f"missing {id_}: it may have been replayed or discarded before" for id_ in self._missing]
+        return list(map(escape_line, lines))
+
+    def _explain(self, item: ReplayResult) -> str:
+        if item.result == "skipped":
+            letter = self.skipped[item.id]
+            return _SKIP_REASONS[letter.reason] + ("; --force stores it" if letter.can_force else "")
+        if item.result == "stored" and item.is_delete:
+            return "the key is deleted now"
+        return _EXPLANATIONS.get(item.result) or _one_line(item.reason)
 
 
 @dead_letters.command()

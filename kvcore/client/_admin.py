@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
-from itertools import islice
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
@@ -199,10 +198,10 @@ class AdminOperations:
         on_skip: Callable[[SkippedLetter], object] | None = None,
         on_result: Callable[[ReplayResult], object] | None = None,
     ) -> Steps[int]:
-        """Write dead letters again, and return how many are no longer dead letters.
+        """Write dead letters again, and return how many were stored or superseded. All others stay dead letters.
 
-        `on_result` gets the result of each dead letter that exists. A write that is refused again stays a dead letter.
-        Without `force`, so does a write that could bring back a deleted key, which is also passed to `on_skip`.
+        `on_result` gets the result of each dead letter that exists. A write that could bring back a deleted key is
+        skipped, and is also passed to `on_skip`. `force` stores those of them that have `can_force`.
 
         If a response is lost, the client retries the request, and the dead letters that were removed the first time are
         neither counted nor reported.
@@ -324,12 +323,13 @@ class AdminOperations:
         self, action: str, ids: Iterable[str], type_: type[Data[T]], count: Callable[[T], int], **options: bool
     ) -> Steps[int]:
         """Replay or discard dead letters, in as many requests as needed. Add up the `count` of each response."""
-        remaining = (to_str("id", letter_id) for letter_id in ids)
+        remaining = [to_str("id", letter_id) for letter_id in ids]
         counts: list[int] = []
-        while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
+        while chunk := remaining[: wire.MAX_DEAD_LETTERS]:
             call = _build_post(f"/dead-letters/{action}", {"ids": chunk, **options}, json_parser(type_))
             response = yield from self._retrier.run_part(call, is_first=not counts)
             counts.append(count(response.data))
+            remaining[: len(chunk)] = response.data.remaining if isinstance(response.data, wire.Replayed) else []
         return sum(counts)
 
     def _get[T](self, path: str, type_: type[Data[T]]) -> Steps[T]:

@@ -164,9 +164,10 @@ class DeadLetterSelection(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 class ReplayRequest(DeadLetterSelection, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The ids of dead letters to replay. Ids that do not exist are ignored."""
 
-    force: Annotated[bool, Meta(description="Skip no dead letter, even if it brings back a deleted key.")] = False
+    force: Annotated[bool, Meta(description="Also store the skipped dead letters that have `can_force`.")] = False
 
 
+ReplayOutcome = Literal["stored", "superseded", "expired", "refused", "skipped"]
 SkipReason = Literal["deleted", "too-old"]
 
 
@@ -179,33 +180,41 @@ class SkippedLetter(msgspec.Struct, frozen=True):
         SkipReason,
         Meta(description="The key was deleted since; or the write is older than the deletes that the store remembers."),
     ]
+    can_force: Annotated[
+        bool, Meta(description="Whether `force` stores it. False if the store has a newer delete of this very key.")
+    ] = False
 
 
 class ReplayResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a replay has done with a dead letter.
 
-    `stored`: the store has the write. `superseded`: the key has a newer write, which stays. `expired`: the TTL of the
-    write has ended, so the key no longer exists. These letters are removed. A letter stays if it is `refused` again,
-    by the store, a limit or a plugin, or if it is `skipped`. `reason` then has the error, or the reason for the skip.
+    `stored`: the key has the value now, or is deleted if the letter `is_delete`. `superseded`: the key keeps a newer
+    write. These letters are removed. A letter stays if its TTL has ended (`expired`), if it is `skipped`, or if the
+    store, a limit or a plugin has `refused` it again. `reason` has the error, or the reason for the skip.
     """
 
     id: str
     key: str
-    result: Literal["stored", "superseded", "expired", "refused", "skipped"]
+    result: ReplayOutcome
     reason: str = ""
+    is_delete: bool = False
 
     @property
     def stays(self) -> bool:
         """Whether the write is still a dead letter."""
-        return self.result in ("refused", "skipped")
+        return self.result not in ("stored", "superseded")
 
 
 class Replayed(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How many dead letters were replayed and removed, which were skipped, and the result of each that was found."""
+    """How many dead letters were stored or superseded, which were skipped, and the result of each that was found.
+
+    `remaining` has the ids for which the time of the request was not enough. Send them again.
+    """
 
     replayed: int
     skipped: list[SkippedLetter] = []
     results: list[ReplayResult] = []
+    remaining: list[str] = []
 
 
 class Discarded(msgspec.Struct, frozen=True):

@@ -41,8 +41,22 @@ def test_a_replay_brings_back_a_deleted_key_only_with_force(queue_node: PoisonNo
         client.delete_prefix(f"{key}/")
         result = kvctl("dead-letters", "replay", "--all", *url)
         assert (result.exit_code, result.stderr.count("--force")) == (4, 1)
-        assert result.stdout.endswith("/a: the key was deleted since\nreplayed 0, skipped 1\n")
+        assert result.stdout.endswith("/a: the key was deleted since; --force stores it\nreplayed 0, skipped 1\n")
         assert client.get(f"{key}/a", from_store=True) is None
 
-        assert kvctl("dead-letters", "replay", "--all", "--force", *url).stdout == "replayed 1\n"
+        assert kvctl("dead-letters", "replay", "--all", "--force", *url).stdout.endswith("\nreplayed 1\n")
         assert client.get(f"{key}/a", from_store=True) is not None
+
+
+def test_force_is_not_advised_where_it_cannot_store(queue_node: PoisonNode, key: str) -> None:
+    """The store has a newer delete of this very key. The letter outlasts --force, until it is discarded."""
+    url = ("--url", queue_node.url)
+    queue_node.dead_letter(key, 1, "the value breaks a rule")
+    with Client(queue_node.url) as client:
+        client.delete(key, ack="stored")
+        (letter,) = (letter for letter in client.admin.dead_letters() if letter.key == key)
+        for options in ((), ("--force",)):
+            result = kvctl("dead-letters", "replay", letter.id, *options, *url)
+            assert result.exit_code == 4
+            assert "--force" not in result.stdout + result.stderr
+        assert client.admin.discard([letter.id]) == 1

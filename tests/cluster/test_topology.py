@@ -320,10 +320,11 @@ async def test_a_replay_of_all_reaches_the_letters_behind_those_that_stay(topolo
     assert result.exit_code == 1, result.stderr
     *lines, summary = result.stdout.splitlines()
     assert summary == "replayed 1, refused 1100"
-    assert all("no_bad" in line for line in lines)
+    assert sum("no_bad" in line for line in lines) == 1100
+    assert len(lines) == 1101
     with Client(topology.urls[0]) as client:
         assert [item.key for item in client.keys(key)] == [f"{key}/good"]
-        assert kvctl("dead-letters", "replay", "--all", *url).stdout == "replayed 1100\n"
+        assert kvctl("dead-letters", "replay", "--all", *url).stdout.endswith("\nreplayed 1100\n")
         assert len(list(client.keys(key))) == len(keys)
         assert client.admin.dead_letters() == []
 

@@ -1,11 +1,12 @@
 """`/admin/…`: settings and plugins of the node, the cache, the store, the queue and its dead letters."""
 
+import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
-from typing import Any, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 from litestar import Controller
@@ -17,7 +18,7 @@ from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.backends.queue import Channel, DeadLetter, QueueStats
 from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, UnavailableError, outcome_not_applied
 from kvcore.http.bodies import Body
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import check_json_headers, parse_read_headers, parse_write_headers
@@ -30,7 +31,6 @@ from kvcore.node.admin.operations import Administration
 from kvcore.node.admin.scrub import is_scrubbing
 from kvcore.node.instance import Node
 from kvcore.node.logs import log_fields
-from kvcore.node.service import KeyValueService
 from kvcore.node.writes.requests import RestoreStatus
 from kvcore.registry import PluginRegistry
 from kvcore.wire import admin as wire
@@ -43,6 +43,23 @@ from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
 
 logger = logging.getLogger("kvcore.admin")
+
+_DEADLINE_S: Final = 30.0
+"""What a request with many steps may take beyond `limits.write_deadline_s`. Our NGINX waits longer than both."""
+
+
+@asynccontextmanager
+async def _deadline(node: Node) -> AsyncIterator[None]:
+    """Limit the whole of a request. Each of its steps has a deadline too, but their sum has no limit."""
+    deadline_s = _DEADLINE_S + node.settings.limits.write_deadline_s
+    try:
+        async with asyncio.timeout(deadline_s):
+            yield
+    except TimeoutError:
+        raise UnavailableError(
+            f"the request did not finish within {deadline_s:g} s: ask for less at once, or raise"
+            " limits.write_deadline_s if a tier is slow or far away"
+        ) from None
 
 
 async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
@@ -126,7 +143,7 @@ class MaintenanceController(AdminController):
 
     @endpoint("DELETE", "/admin/history", operation_id="eraseHistory", access="admin")
     async def erase_history(
-        self, query: EraseQuery, service: KeyValueService, administration: Administration, turns: Turns, grant: Grant
+        self, query: EraseQuery, node: Node, administration: Administration, turns: Turns, grant: Grant
     ) -> ErasedPage:
         """Erase the versions of a key or prefix, and the values that deletions keep of it.
 
@@ -137,13 +154,13 @@ class MaintenanceController(AdminController):
 
         # The cursor has a digest of these parameters, so it cannot continue the erasure of another key or prefix.
         options = msgspec.json.encode((query.key, query.prefix))
-        async with turns.deletion():
+        async with turns.deletion(), _deadline(node):
             with audit_log(grant, "erase history") as audit:
                 after = None if query.cursor is None else decode_cursor("", query.cursor, options)
                 erased = 0
                 if not is_scrubbing(after):
                     text = query.key or query.prefix or ""
-                    erased, after = await service.eraser.erase(text, is_prefix=query.key is None, after=after)
+                    erased, after = await node.service.eraser.erase(text, is_prefix=query.key is None, after=after)
                 if after is None or is_scrubbing(after):
                     after = await administration.scrub_store(after)
                 audit.result = f"{erased} erased"
@@ -152,16 +169,14 @@ class MaintenanceController(AdminController):
         return ErasedPage(ErasedCount(erased), cursor)
 
     @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
-    async def restore_entries(
-        self, body: Body[wire.RestoreRequest], service: KeyValueService, grant: Grant
-    ) -> wire.RestoreResults:
+    async def restore_entries(self, body: Body[wire.RestoreRequest], node: Node, grant: Grant) -> wire.RestoreResults:
         """Restore keys with their old versions.
 
         The store keeps what is newer. Repeating the request is safe.
         """
-        async with body.parse_many(_parse_entries) as entries:
+        async with body.parse_many(_parse_entries) as entries, _deadline(node):
             with audit_log(grant, "restore entries") as audit:
-                statuses = await service.restore(entries, caller=grant.name)
+                statuses = await node.service.restore(entries, caller=grant.name)
                 results = list(map(_restore_result, entries, statuses, strict=True))
                 audit.result = _summarize(results)
         return wire.RestoreResults(results)
@@ -190,12 +205,14 @@ class DeadLetterController(AdminController):
 
     @endpoint("GET", "/admin/dead-letters", operation_id="listDeadLetters", access="admin")
     async def list_dead_letters(
-        self, request: AnyRequest, query: wire.DeadLettersQuery, administration: Administration
+        self, request: AnyRequest, query: wire.DeadLettersQuery, node: Node, administration: Administration
     ) -> Data[list[wire.DeadLetter]]:
         """List the writes that the store rejected, oldest first."""
         if request.scope["raw_path"].startswith(b"/admin/dead-letters/"):  # an id of only slashes is routed here
             raise _dead_letter_not_found()
-        letters = await administration.dead_letters(query.limit)
+        with outcome_not_applied():
+            async with _deadline(node):
+                letters = await administration.dead_letters(query.limit)
         return Data([_dead_letter(letter, with_value=False) for letter in letters])
 
     @endpoint("GET", "/admin/dead-letters/{id:path}", operation_id="getDeadLetter", access="admin")
@@ -208,15 +225,17 @@ class DeadLetterController(AdminController):
 
     @endpoint("POST", "/admin/dead-letters/replay", operation_id="replayDeadLetters", access="admin")
     async def replay_dead_letters(
-        self, data: wire.ReplayRequest, administration: Administration, service: KeyValueService, grant: Grant
+        self, data: wire.ReplayRequest, node: Node, administration: Administration, grant: Grant
     ) -> Data[wire.Replayed]:
         """Write dead letters again, and report the result of each.
 
         They do not replace newer writes. Without `force`, a dead letter that could bring back a deleted key is skipped.
-        A dead letter that is skipped or refused again stays, and moves to the end of the list.
+        A dead letter that is neither stored nor superseded stays, and moves to the end of the list. A request works for
+        about 8 seconds: continue while there are `remaining` ids.
         """
         with audit_log(grant, "replay dead letters") as audit:
-            result = await administration.replay(data.ids, service, caller=grant.name, force=data.force)
+            async with _deadline(node):
+                result = await administration.replay(data.ids, node.service, caller=grant.name, force=data.force)
             audit.result = f"{result.replayed} of {len(data.ids)}"
         return Data(result)
 

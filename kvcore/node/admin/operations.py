@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from kvcore.backends.cache import Cache, CacheStats
 from kvcore.backends.capabilities import Capability
@@ -19,12 +19,14 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
-from kvcore.wire.admin import Replayed, SkippedLetter, SkipReason
+from kvcore.wire.admin import Replayed
 
 logger = logging.getLogger(__name__)
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
+_MOVE_TIMEOUT_S: Final = 20.0
+"""Short enough that a replay can still send its results if this last step hangs."""
 _STATS_TIMEOUT_S: Final = 5.0
 _NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
 _PROBE_TIMEOUT_S: Final = 5.0
@@ -131,9 +133,9 @@ class Administration:
         return next(iter(await self._find_dead_letters([id])), None)
 
     async def replay(self, ids: Sequence[str], service: Restorer, *, caller: str = "", force: bool = False) -> Replayed:
-        """Write dead letters again, and remove them. Those that are refused or skipped move to the end of the queue.
+        """Write dead letters again for a few seconds, and remove those that are stored or superseded.
 
-        Without `force`, skip the dead letters that could bring back a deleted key.
+        The others move to the end of the queue. Without `force`, skip those that could bring back a deleted key.
 
         Raises:
             UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
@@ -143,18 +145,16 @@ class Administration:
         replay = Replay(self._store, service, caller=caller, force=force)
         reasons: dict[str, str] = {}  # of the letters that stay
         remaining = list(dict.fromkeys(ids))
-        while remaining:  # a queue returns only some of the letters if they are large
+        while remaining and not replay.is_overdue:  # a queue returns only some of the letters if they are large
             with outcome_unknown_if(bool(replay.results)):
                 letters = await self._find_dead_letters(remaining)
-            if not letters:
-                break
 
             await replay.write(letters)
             for letter in letters:
-                result = replay.results[letter.id]
-                if result.stays:
+                result = replay.results.get(letter.id)
+                if result is not None and result.stays:
                     reasons[letter.id] = result.reason if result.result == "refused" else letter.reason
-            remaining = [letter_id for letter_id in remaining if letter_id not in replay.results]
+            remaining = [letter_id for letter_id in remaining if letter_id not in replay.results] if letters else []
 
         # The letters leave the queue last, so that a request which is repeated after an outage reports them all.
         results = [replay.results[letter_id] for letter_id in dict.fromkeys(ids) if letter_id in replay.results]
@@ -164,16 +164,12 @@ class Administration:
                 await self.discard(finished)
         if reasons:
             try:
-                await queue.guarded("move", backend.move_to_end, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(reasons)
+                await queue.guarded("move", backend.move_to_end, deadline_s=_MOVE_TIMEOUT_S)(reasons)
             except UnavailableError as error:  # these letters stay in any case, and the caller needs the results
                 logger.warning("could not move dead letters to the end of their queue: %s", error)
 
-        skipped = [
-            SkippedLetter(result.id, result.key, cast("SkipReason", result.reason))
-            for result in results
-            if result.result == "skipped"
-        ]
-        return Replayed(len(finished), skipped, results)
+        skipped = [replay.skipped[result.id] for result in results if result.id in replay.skipped]
+        return Replayed(len(finished), skipped, results, remaining)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many were found. Raises the errors of `replay`."""

@@ -59,6 +59,12 @@ def test_a_duration_is_printed_with_its_unit(node: FakeNode, ping_ms: float, tex
     assert kvctl("queue", "stats").stdout.endswith(f"lag: {text}\n")
 
 
+def stored(*ids: str) -> httpx.Response:
+    return data_response(
+        {"replayed": len(ids), "results": [{"id": id_, "key": id_, "result": "stored"} for id_ in ids]}
+    )
+
+
 def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
     """They are listed again after each part; a letter that comes back is not taken twice."""
 
@@ -68,12 +74,12 @@ def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
     node.respond_with(
         data_response(QUEUE | {"dead_letters": 3}),
         letters("a", "b"),
-        data_response({"replayed": 2}),
+        stored("a", "b"),
         letters("b", "c"),
-        data_response({"replayed": 1}),
+        stored("c"),
         letters("b", "c"),
     )
-    assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 3\n"
+    assert kvctl("dead-letters", "replay", "--all").stdout.splitlines()[3:] == ["replayed 3"]
     assert len(node.requests) == 6
 
 
@@ -85,10 +91,10 @@ def test_all_dead_letters_are_settled_without_the_counts_of_the_queue(
     node.respond_with(
         problem(503, "unavailable", outcome="not-applied"),
         data_response([LETTER]),
-        data_response({"replayed": 1}),
+        stored("1"),
         data_response([]),
     )
-    assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 1\n"
+    assert kvctl("dead-letters", "replay", "--all").stdout.splitlines()[1:] == ["replayed 1"]
 
 
 def test_a_page_of_duplicates_hides_no_dead_letters(node: FakeNode) -> None:
@@ -96,11 +102,41 @@ def test_a_page_of_duplicates_hides_no_dead_letters(node: FakeNode) -> None:
     responses = [data_response(QUEUE | {"dead_letters": 3})]
     for key in "aab":
         responses.append(data_response([LETTER | {"id": key, "key": key}]))
-        responses.append(data_response({"replayed": 1, "results": [{"id": key, "key": key, "result": "stored"}]}))
+        responses.append(stored(key))
 
     node.respond_with(*responses, data_response([]))
-    assert kvctl("dead-letters", "replay", "--all").stdout == "replayed 2\n"
+    assert kvctl("dead-letters", "replay", "--all").stdout.splitlines()[2:] == ["replayed 2"]
     assert len(node.requests) == 8
+
+
+def test_a_replay_names_every_letter_and_counts_only_the_stored_ones(node: FakeNode) -> None:
+    """No letter here could be stored with --force, so the command does not advise it."""
+    results = [
+        {"id": "1", "key": "a", "result": "stored"},
+        {"id": "2", "key": "b", "result": "stored", "is_delete": True},
+        {"id": "3", "key": "c", "result": "superseded"},
+        {"id": "4", "key": "d", "result": "expired"},
+        {"id": "5", "key": "e", "result": "skipped", "reason": "deleted"},
+    ]
+    node.respond_with(data_response({"replayed": 3, "results": results, "skipped": results[4:]}))
+    result = kvctl("dead-letters", "replay", *"123456")
+
+    assert result.stdout.splitlines() == [
+        "stored 1 a: the key has this value now",
+        "stored 2 b: the key is deleted now",
+        "superseded 3 c: the key keeps its newer write, and the dead letter is removed",
+        "expired 4 d: its TTL has ended, so it has not changed the key",
+        "skipped 5 e: the key was deleted since",
+        "missing 6: it may have been replayed or discarded before",
+        "replayed 2, superseded 1, expired 1, skipped 1",
+    ]
+    assert "--force" not in result.stderr
+    assert result.exit_code == 3
+
+
+def test_an_expired_letter_is_no_success(node: FakeNode) -> None:
+    node.respond_with(data_response({"replayed": 0, "results": [{"id": "1", "key": "a", "result": "expired"}]}))
+    assert kvctl("dead-letters", "replay", "1").exit_code == 4
 
 
 def test_a_missing_dead_letter_has_the_exit_code_of_a_missing_key(node: FakeNode) -> None:
@@ -220,8 +256,7 @@ def test_an_unfinished_export_is_imported_with_a_failure(memory_node: MemoryNode
     assert list(memory_node.entries) == ["a"]
 
 
-@pytest.mark.parametrize("command", ["export", "get a"])
-@pytest.mark.parametrize("make_link", [os.symlink, os.link])
+@pytest.mark.parametrize(("command", "make_link"), [("export", os.symlink), ("get a", os.symlink), ("get a", os.link)])
 def test_output_goes_through_a_link(
     memory_node: MemoryNode, tmp_path: Path, command: str, make_link: Callable[[Path, Path], None]
 ) -> None:

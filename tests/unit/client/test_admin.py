@@ -102,6 +102,12 @@ def test_a_replay_reports_each_response_at_once(node: FakeNode, client: Any) -> 
     assert results == [ReplayResult("0", "k", "superseded")]
 
 
+def test_a_replay_sends_the_ids_that_the_node_has_not_reached(node: FakeNode, client: Any) -> None:
+    node.respond_with(data_response({"replayed": 1, "remaining": ["b", "c"]}), data_response({"replayed": 2}))
+    assert client.admin.replay("abc", force=True) == 3
+    assert json.loads(node.requests[1].content) == {"ids": ["b", "c"], "force": True}
+
+
 def test_a_purge_continues_until_nothing_is_left(node: FakeNode, client: Any) -> None:
     """Each request removes a part, and the total is reported after it."""
     node.respond_with(

@@ -129,7 +129,7 @@ async def test_a_replay_skips_a_put_whose_key_was_deleted_since(api: Api) -> Non
 
     assert await replay(api, *ids) == (1, ["deleted", "deleted"])
     assert list(await api.values()) == ["u/2/a"]
-    assert await replay(api, *ids, force=True) == (2, [])
+    assert await replay(api, *ids, force=True) == (1, ["deleted"])
     assert list(await api.values()) == ["u/1/a", "u/2/a"]
 
 

@@ -1,14 +1,18 @@
 """A replay reports what became of each dead letter, and no letter blocks another."""
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from kvcore.backends.operations import Write
 from kvcore.backends.queue import DeadLetter
 from kvcore.errors import DamagedStoreError, KvcoreError, OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
+from kvcore.node.admin.operations import Administration
+from kvcore.node.writes.backlog import Backlog
 from tests.unit.http.test_deleted_keys import add_letter
 from tests.unit.http.test_history import Api, open_api
 
@@ -25,6 +29,11 @@ def add_raw_letter(api: Api, mutation: Mutation) -> str:
     return mutation.key
 
 
+def add_expired_letter(api: Api, key: str) -> str:
+    entry = Entry(api.node.clock.stamp(), b"7", expires_at_ms=api.node.clock.now_ms())
+    return add_raw_letter(api, Mutation(key, entry))
+
+
 def refuse_value(api: Api, value: bytes | None, error: KvcoreError) -> None:
     """Let the store fail each commit that writes a value."""
     commit = api.store._commit
@@ -37,11 +46,12 @@ def refuse_value(api: Api, value: bytes | None, error: KvcoreError) -> None:
     api.store._commit = commit_others
 
 
-async def replay(api: Api, ids: Sequence[str]) -> list[str]:
+async def replay(api: Api, ids: Sequence[str], *, force: bool = False) -> list[str]:
     """Return the result of each letter, with its reason."""
-    data = (await api.send("POST", "/admin/dead-letters/replay", ids=ids)).raise_for_status().json()["data"]
+    response = await api.send("POST", "/admin/dead-letters/replay", ids=ids, force=force)
+    data = response.raise_for_status().json()["data"]
     assert [item["id"] for item in data["results"]] == list(ids)
-    assert data["replayed"] == sum("reason" not in item for item in data["results"])
+    assert data["replayed"] == sum(item["result"] in ("stored", "superseded") for item in data["results"])
     return [f"{item['result']} {item.get('reason', '')}".strip() for item in data["results"]]
 
 
@@ -53,12 +63,11 @@ async def list_letters(api: Api) -> dict[str, str]:
 
 @pytest.mark.parametrize("prefix", ["plain/", "h/"])
 async def test_each_letter_has_its_own_result(api: Api, prefix: str) -> None:
-    """Only refused and skipped letters stay. A put that has expired removes the value that it had replaced."""
+    """Only stored and superseded letters leave. A put that has expired does not change its key."""
     await api.put(f"{prefix}doomed", f"{prefix}expired")
     ids = [add_letter(api, f"{prefix}{name}") for name in ("good", "replaced", "deleted")]
     ids += [add_letter(api, f"{prefix}bad", b"13"), add_letter(api, f"{prefix}doomed", None)]
-    expired = Entry(api.node.clock.stamp(), b"7", expires_at_ms=api.node.clock.now_ms())
-    ids.append(add_raw_letter(api, Mutation(f"{prefix}expired", expired)))
+    ids.append(add_expired_letter(api, f"{prefix}expired"))
     await api.put(f"{prefix}replaced")
     await api.delete(f"{prefix}deleted")
     refuse_value(api, b"13", RejectedByStoreError("unlucky"))
@@ -73,8 +82,112 @@ async def test_each_letter_has_its_own_result(api: Api, prefix: str) -> None:
     ]
     assert bad.startswith("refused")
     assert bad.endswith("unlucky")
-    assert await api.values() == {f"{prefix}good": b"7", f"{prefix}replaced": b"1"}
-    assert await list_letters(api) == {f"{prefix}deleted": "refused", f"{prefix}bad": bad.removeprefix("refused ")}
+    assert await api.values() == {f"{prefix}good": b"7", f"{prefix}replaced": b"1", f"{prefix}expired": b"1"}
+    assert await list_letters(api) == {
+        f"{prefix}deleted": "refused",
+        f"{prefix}bad": bad.removeprefix("refused "),
+        f"{prefix}expired": "refused",
+    }
+
+
+@pytest.mark.parametrize("prefix", ["plain/", "h/"])
+async def test_force_stores_a_letter_or_keeps_it(api: Api, prefix: str) -> None:
+    """`can_force` says beforehand which of the two. Only the key that the deletion has never seen can come back."""
+    keys = [f"{prefix}{name}" for name in ("single", "u/seen", "u/unseen", "u/expired", "expired")]
+    await api.put(keys[0], keys[1], keys[4])
+    ids = [add_letter(api, key) for key in keys[:3]] + [add_expired_letter(api, key) for key in keys[3:]]
+    await api.service.write([Write(keys[0])], ack="stored")
+    await api.delete(f"{prefix}u/")
+
+    data = (await api.send("POST", "/admin/dead-letters/replay", ids=ids)).json()["data"]
+    assert [letter["key"] for letter in data["skipped"] if letter.get("can_force")] == [keys[2]]
+
+    results = await replay(api, ids, force=True)
+    assert results == ["skipped deleted", "skipped deleted", "stored", "expired", "expired"]
+    assert await api.values() == {keys[2]: b"7", keys[4]: b"1"}
+    assert list(await list_letters(api)) == [keys[0], keys[1], keys[3], keys[4]]
+
+
+async def test_a_letter_stays_if_its_key_is_deleted_during_the_replay(api: Api) -> None:
+    ids = [add_letter(api, "a")]
+    restore = api.service.restore
+
+    async def delete_and_restore(*arguments: Any, **options: Any) -> Any:
+        await api.service.write([Write("a")], ack="stored")
+        return await restore(*arguments, **options)
+
+    with patch.object(type(api.service), "restore", staticmethod(delete_and_restore)):
+        assert await replay(api, ids) == ["skipped deleted"]
+
+
+async def test_a_letter_that_is_not_stored_replaces_no_older_letter(api: Api) -> None:
+    """The newer letter of `a` has expired. The newer letter of `b` is a delete, which another delete has replaced."""
+    ids = [add_letter(api, "a"), add_expired_letter(api, "a"), add_letter(api, "b"), add_letter(api, "b", None)]
+    await api.service.write([Write("b")], ack="stored")
+
+    assert await replay(api, ids) == ["stored", "expired", "skipped deleted", "superseded"]
+
+
+async def test_a_result_says_that_its_letter_has_deleted_the_key(api: Api) -> None:
+    ids = [add_letter(api, "a"), add_letter(api, "b", None)]
+    data = (await api.send("POST", "/admin/dead-letters/replay", ids=ids)).json()["data"]
+    assert [item.get("is_delete", False) for item in data["results"]] == [False, True]
+
+
+@pytest.mark.parametrize("same_key", [False, True])
+async def test_a_slow_replay_returns_the_ids_that_it_has_not_reached(api: Api, same_key: bool) -> None:
+    """Each request ends before a proxy gives up, and together they report each letter once."""
+    ids = [add_letter(api, "k" if same_key else f"k{number}", b"13") for number in range(12 if same_key else 300)]
+    if same_key:
+        refuse_value(api, b"13", RejectedByStoreError("unlucky"))
+    restore, now_s = api.service.restore, asyncio.get_running_loop().time
+
+    async def restore_slowly(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(3)  # in virtual time
+        return await restore(*arguments, **options)
+
+    remaining, reported = ids, []
+    with patch.object(type(api.service), "restore", staticmethod(restore_slowly)):
+        while remaining:
+            started_at = now_s()
+            data = (await api.send("POST", "/admin/dead-letters/replay", ids=remaining)).json()["data"]
+            assert now_s() - started_at < 16
+            reported += [item["id"] for item in data["results"]]
+            remaining = data.get("remaining", [])
+
+    assert sorted(reported) == ids
+    assert len(await list_letters(api)) == same_key
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "arguments", "step", "outcome"),
+    [
+        ("GET", "/admin/dead-letters", {}, (Administration, "dead_letters"), "not-applied"),
+        ("POST", "/admin/dead-letters/replay", {"ids": ["1"]}, (Administration, "replay"), "unknown"),
+        ("DELETE", "/admin/history", {"prefix": ""}, (Backlog, "store_ranges"), "unknown"),
+        (
+            "POST",
+            "/admin/restore",
+            {"entries": [{"key": "h/a", "value": 1, "version": "0" * 23 + "1"}]},
+            (Backlog, "store_ranges"),
+            "unknown",
+        ),
+    ],
+)
+async def test_a_request_with_many_steps_has_a_deadline(
+    api: Api, method: str, path: str, arguments: dict[str, Any], step: tuple[type, str], outcome: str
+) -> None:
+    """Each step has a deadline too, but their sum has no limit. The Python client waits for 40 seconds."""
+
+    async def hang(*_: Any, **__: Any) -> None:
+        await asyncio.Event().wait()
+
+    with patch.object(*step, hang):
+        async with asyncio.timeout(40) as client_timeout:
+            response = await api.send(method, path, **arguments)
+    assert not client_timeout.expired()
+    assert response.status_code == 503
+    assert response.json()["outcome"] == outcome
 
 
 async def test_a_replayed_delete_is_in_the_history(api: Api) -> None:
