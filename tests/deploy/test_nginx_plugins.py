@@ -20,6 +20,7 @@ from kvcore.http.app import build_routes
 from kvcore.registry import GROUP, load_plugins
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import request_head, running_proxy, send_raw
+from tests.deploy.test_nginx_administration import SLOW_REQUESTS
 from tests.deploy.test_nginx_failover import (
     READS,
     SHORT_DEADLINES,
@@ -197,7 +198,7 @@ def test_the_lines_for_a_path_replace_forged_headers(path: str) -> None:
 
 
 def test_nginx_knows_every_path_of_kvcore_and_its_bundled_plugins() -> None:
-    """NGINX sends the scheme only with the routes of other plugins, so that header shows which way a request took."""
+    """NGINX sends the scheme only on the way for the routes of other plugins, which slow administration takes too."""
     points = distribution("kvcore").entry_points.select(group=GROUP)
     plugins = load_plugins(points)
     resolved = resolve_mapping(plugins, {"plugins": BUNDLED_SETTINGS})
@@ -218,4 +219,6 @@ def test_nginx_knows_every_path_of_kvcore_and_its_bundled_plugins() -> None:
     with_scheme = [
         request.line.split()[1].decode() for request in node.requests if request.headers["x-forwarded-proto"]
     ]
-    assert with_scheme == list(PLUGIN_PATHS)
+    slow_paths = {path for _, path in SLOW_REQUESTS}
+    slow_targets = [target for target in targets if target.partition("?")[0].removesuffix("/") in slow_paths]
+    assert with_scheme == [*slow_targets, *PLUGIN_PATHS]

@@ -10,7 +10,7 @@ import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import pytest
@@ -26,6 +26,7 @@ from kvcore.node.tiers.bisection import PROBE
 from kvcore_store_memory import MemoryStore
 
 _ROOT: Final = Path(__file__).parents[2]
+_SLOW_FILE: Final = "slow"
 
 
 class PoisonNode(NamedTuple):
@@ -38,6 +39,10 @@ class PoisonNode(NamedTuple):
     def url(self) -> str:
         """The URL of the node."""
         return self.process.url
+
+    def slow_down(self) -> None:
+        """Let each transaction of the store take a second from now on."""
+        self.reason.with_name(_SLOW_FILE).touch()
 
     def dead_letter(self, key: str, value: object, reason: str) -> None:
         """Make the store reject an accepted write, so that it becomes a dead letter."""
@@ -97,6 +102,11 @@ class RejectingStore(MemoryStore):
                 return [probed if mutation.key == PROBE.key else rejected for mutation in mutations]
             await asyncio.sleep(0.005)  # the test writes the file from another process
         return await super().apply(mutations)
+
+    async def transact(self, *arguments: Any, **options: Any) -> Any:
+        if self._reason.with_name(_SLOW_FILE).exists():
+            await asyncio.sleep(1)  # imitates a distant database
+        return await super().transact(*arguments, **options)
 
 
 @asynccontextmanager
