@@ -58,7 +58,7 @@ def test_a_replay_brings_back_a_deleted_key_only_on_request(
         console = open_console(letters_node.url, "dead-letters")
         console.page.get_by_label("Select all").check()
         console.press("Replay selected")
-        expect(console.result).to_have_text("Replayed 2 dead letters.")
+        expect(console.result).to_have_text("Replayed 2 dead letters. 1 was not stored.")
         expect(console.alert).to_contain_text("Skipped 1 dead letter")
         expect(console.alert.get_by_role("listitem")).to_have_text([f"{KEYS[1]}: The key was deleted since."])
         expect(console.page.get_by_role("rowheader")).to_have_text([KEYS[1]])
@@ -76,7 +76,7 @@ def test_a_replay_names_the_letters_that_it_has_not_stored(
     console = open_console(letters_node.url, "dead-letters")
     letters_node.reason.write_text("still not")
     console.button("Replay").first.click()
-    expect(console.alert).to_contain_text("1 dead letter was refused again.")
+    expect(console.alert).to_contain_text("Kept 1 dead letter that the node or the store has refused again.")
     expect(console.alert.get_by_role("listitem")).to_have_text([f"{KEYS[0]}: the store refuses this entry: still not"])
     expect(console.page.get_by_role("row").filter(has_text="still not")).to_have_count(1)
     expect(console.result).to_have_text("")
@@ -86,10 +86,96 @@ def test_a_replay_names_the_letters_that_it_has_not_stored(
         client.put(KEYS[1], "newer", ack="stored")
     console.page.get_by_label("Select all").check()
     console.press("Replay selected")
-    expect(console.result).to_have_text(
-        f"Replayed 3 dead letters. Not stored, because superseded by a newer write: {KEYS[1]}."
-    )
+    expect(console.result).to_have_text("Replayed 2 dead letters. 1 was not stored.")
+    expect(console.alert).to_contain_text("a newer write has replaced")
+    expect(console.alert.get_by_role("listitem")).to_have_text([KEYS[1]])
     expect(console.page.get_by_role("rowheader")).to_have_count(0)
+
+
+def test_a_replay_names_each_of_many_letters(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """Superseded letters leave the table, so no other place has their keys."""
+    keys = [f"many/{number:02}" for number in range(12)]
+    with Client(letters_node.url) as client:
+        for key in keys:
+            letters_node.dead_letter(key, 1, "refused")
+            client.put(key, 2, ack="stored")
+    console = open_console(letters_node.url, "dead-letters")
+    console.page.get_by_label("Select all").check()
+    console.press("Replay selected")
+    console.alert.get_by_text("2 more").click()
+    expect(console.alert.get_by_role("listitem")).to_have_text(keys)
+
+
+def test_replay_anyway_is_offered_only_if_it_can_store(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The store has a newer delete of the first key, and the second letter has expired."""
+    with Client(letters_node.url) as client:
+        client.delete(KEYS[0], ack="stored")
+
+    def expire(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"]["results"][1]["result"] = "expired"
+        route.fulfill(json=document)
+
+    console = open_console(letters_node.url, "dead-letters")
+    console.page.route("**/admin/dead-letters/replay", expire)
+    console.page.get_by_label("Select all").check()
+    console.press("Replay selected")
+    expect(console.alert.get_by_role("listitem")).to_have_text([KEYS[1], f"{KEYS[0]}: The key was deleted since."])
+    expect(console.button("Replay anyway")).to_have_count(0)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_replay_goes_on_with_the_remaining_letters(
+    open_console: ConsoleFactory, letters_node: PoisonNode, fails: bool
+) -> None:
+    """The node reaches one letter in each request. If a later request fails, the earlier results are still shown."""
+
+    def replay_first(route: Route) -> None:
+        first, *remaining = route.request.post_data_json["ids"]
+        if fails and not remaining:
+            route.abort()
+        else:
+            document: Any = route.fetch(post_data={"ids": [first]}).json()
+            route.fulfill(json={"data": document["data"] | {"remaining": remaining}})
+
+    console = open_console(letters_node.url, "dead-letters")
+    console.page.route("**/admin/dead-letters/replay", replay_first)
+    console.page.get_by_label("Select all").check()
+    console.press("Replay selected")
+    expect(console.result).to_have_text(f"Replayed {2 if fails else 3} dead letters.")
+    expect(console.page.get_by_role("rowheader")).to_have_text(KEYS[2:] if fails else [])
+    expect(console.alert).to_have_count(int(fails))
+
+
+def test_a_waiting_action_keeps_the_results_before_it(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The first replay removes a superseded letter, and the second one skips a letter."""
+    with Client(letters_node.url) as client:
+        client.put(KEYS[0], 2, ack="stored")
+        client.delete(KEYS[1], ack="stored")
+    console = open_console(letters_node.url, "dead-letters")
+    with console.delay_responses("/admin/dead-letters/replay"):
+        console.button("Replay").first.click()
+        console.button("Replay").nth(1).click()
+    expect(console.alert.get_by_role("listitem")).to_have_text([KEYS[0], f"{KEYS[1]}: The key was deleted since."])
+
+    console.button("Replay").last.click()
+    expect(console.result).to_have_text("Replayed 1 dead letter.")
+    expect(console.alert).to_have_count(0)
+
+
+def test_closing_a_letter_returns_to_its_row(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The letter opens below the whole list. It stays open while an action on another letter ends."""
+    for number in range(20):
+        letters_node.dead_letter(f"many/{number}", 1, "refused")
+    console = open_console(letters_node.url, "dead-letters", **PHONE)
+    with console.delay_responses("/admin/dead-letters/replay"):
+        console.button("Replay").last.tap()
+        console.button("Show").first.tap()
+        expect(console.button("Close")).to_be_visible()
+    expect(console.result).to_have_text("Replayed 1 dead letter.")
+
+    console.button("Close").tap()
+    expect(console.button("Show").first).to_be_in_viewport(ratio=1)
 
 
 def test_a_discard_waits_for_a_running_replay(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
@@ -100,7 +186,7 @@ def test_a_discard_waits_for_a_running_replay(open_console: ConsoleFactory, lett
         console.button("Discard").nth(1).click()
         console.confirm("Discard")
     expect(console.page.get_by_role("rowheader")).to_have_text(KEYS[2:])
-    expect(console.result).to_have_text("Discarded 1 dead letter.")
+    expect(console.result).to_have_text("Replayed 1 dead letter. Discarded 1 dead letter.")
 
 
 def test_a_discard_names_the_key_and_keeps_the_order(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:

@@ -18,7 +18,7 @@ import {
 } from "./format.js";
 import { loadImage } from "./image.js";
 import { indentJson, getRawMember } from "./json.js";
-import { clearNotices, showActionError, showError, showResult } from "./notices.js";
+import { clearNotices, formatProblem, isInSight, showActionError, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
 import { decode, hexDump } from "./value.js";
 
@@ -40,12 +40,16 @@ import { decode, hexDump } from "./value.js";
  * @property {string} key
  * @property {"stored" | "superseded" | "expired" | "refused" | "skipped"} result
  * @property {string} [reason]
+ * @property {boolean} [is_delete]
+ * @property {boolean} [can_force] only in the list of skipped letters
  */
+
+/** @typedef {{summary: string, details: import("./elements.js").Child[], error?: unknown}} Report of an action */
 
 const LIMIT = 1000;
 const PREVIEW_CHARACTERS = 20_000;
 const MAX_LISTED_KEYS = 10;
-/** The node searches, moves and removes letters one by one, and each of these steps may take 30 seconds. */
+/** Longer than the deadlines of a node and of our NGINX, whose errors say more than a timeout. */
 const ACTION_TIMEOUT_MS = 120_000;
 /** @type {Record<string, string>} */
 const SKIP_REASONS = {
@@ -53,8 +57,6 @@ const SKIP_REASONS = {
   "too-old": "The write is so old that the key may have been deleted since.",
 };
 const PROGRESS = { replay: "Replaying", discard: "Discarding" };
-/** Why a replay has removed a letter without storing it. */
-const UNSTORED_REASONS = { superseded: "superseded by a newer write", expired: "expired" };
 
 /** @type {HTMLTableSectionElement} */
 const rows = byId("letters").tBodies[0];
@@ -66,6 +68,8 @@ let letters = [];
 /** The actions that run or wait, as JSON. @type {Set<string>} */
 const pendingActions = new Set();
 const actions = new ActionQueue();
+/** Of all actions since none was waiting. The user has had no time to read the earlier ones. @type {Report[]} */
+let reports = [];
 
 /** Connect the buttons. */
 export function startDeadLetters() {
@@ -80,11 +84,26 @@ export function startDeadLetters() {
   rows.addEventListener("change", showSelection);
   byId("replay-selected").addEventListener("click", () => void replay(selectedIds()));
   byId("discard-selected").addEventListener("click", () => void discard(selectedIds()));
-  byId("close-letter").addEventListener("click", () => (byId("letter").hidden = true));
+  byId("close-letter").addEventListener("click", close);
 }
 
-/** List the dead letters. */
-export async function listDeadLetters() {
+/** Close the letter, and return to its row, which may be far above. */
+function close() {
+  byId("letter").hidden = true;
+  document.querySelector(byId("letter").dataset.focus)?.scrollIntoView({ block: "center" });
+}
+
+/** List the dead letters, or show why that has failed. */
+export function listDeadLetters() {
+  return loadLetters((error) => showError("letters-alert", error));
+}
+
+/**
+ * Fill the table.
+ *
+ * @param {(error: unknown) => void} onError
+ */
+async function loadLetters(onError) {
   /** @type {DeadLetter[]} */
   let listed = [];
   let emptyState = ["There are no dead letters.", "If the store refuses a queued write, it appears here."];
@@ -97,7 +116,7 @@ export async function listDeadLetters() {
         "This node has no queue that keeps dead letters.",
         "If the store refuses a write, the client gets an error.",
       ];
-    else showError("letters-alert", error);
+    else onError(error);
   }
 
   // A queue may move the letters that it has read to its end, so each listing can have another order.
@@ -106,7 +125,7 @@ export async function listDeadLetters() {
   setChildren(rows, ...letters.map(createRow));
   getCheckboxes().forEach((checkbox) => (checkbox.checked = selected.has(checkbox.value)));
   byId("letters").hidden = letters.length === 0;
-  byId("letter").hidden = true;
+  byId("letter").hidden ||= !letters.some(({ id }) => getShowButtonSelector(id) === byId("letter").dataset.focus);
   byId("letters-note").textContent = letters.length < LIMIT ? "" : `These are the first ${LIMIT}. There may be more.`;
   if (letters.length === 0) setEmptyState(byId("letters-note"), ...emptyState);
   showSelection();
@@ -199,59 +218,84 @@ async function renderValue(response, mediaType) {
  * @param {string[]} ids
  * @param {boolean} force also replay the letters that may bring back a deleted key
  */
-async function replay(ids, force = false) {
-  const data = await send("replay", { ids, force });
-  if (data === null) return;
+function replay(ids, force = false) {
+  const keys = new Map(letters.map(({ id, key }) => [id, key]));
+  return enqueue("replay", { ids, force }, async () => {
+    /** @type {ReplayResult[]} */
+    const results = [];
+    /** @type {ReplayResult[]} */
+    const skipped = [];
+    let remaining = ids;
+    let error;
+    try {
+      while (remaining.length > 0) {
+        const data = await post("replay", { ids: remaining, force });
+        results.push(...(data.results ?? []));
+        skipped.push(...(data.skipped ?? []));
+        remaining = data.remaining ?? [];
+      }
+    } catch (caught) {
+      error = caught; // the results of the earlier requests are still due
+    }
 
-  /** @type {{replayed: number, skipped?: ReplayResult[], results?: ReplayResult[]}} */
-  const { replayed, skipped = [], results = [] } = data;
-  const refused = results.filter(({ result }) => result === "refused");
-  const missing = ids.length - replayed - refused.length - skipped.length;
-  const summary = replayed > 0 || missing > 0 ? `Replayed ${formatCount(replayed, "dead letter")}.` : "";
-  showResult(`${summary}${describeUnstored(results)}${describeMissing(missing)}`);
-
-  const [first, ...others] = [...describeRefused(refused), ...describeSkipped(skipped)];
-  if (first) showActionError("letters-alert", "Replaying dead letters", first, ...others);
+    const known = new Set([...results.map(({ id }) => id), ...remaining]);
+    const missing = ids.filter((id) => !known.has(id)).map((id) => formatKey(keys.get(id) ?? id));
+    return { summary: summarize(results), details: describeReplay(results, skipped, missing), error };
+  });
 }
 
 /** @param {ReplayResult[]} results */
-function describeUnstored(results) {
-  const sentences = Object.entries(UNSTORED_REASONS).map(([name, reason]) => {
-    const keys = results.filter(({ result }) => result === name).map(({ key }) => formatKey(key));
-    if (keys.length === 0) return "";
-    return ` Not stored, because ${reason}: ${keys[0]}${keys.length > 1 ? ` and ${keys.length - 1} more` : ""}.`;
-  });
-  return sentences.join("");
+function summarize(results) {
+  const stored = results.filter(({ result }) => result === "stored").length;
+  if (stored === 0) return ""; // a summary looks like a success
+  const others = results.length - stored;
+  const rest = others > 0 ? ` ${others} ${others === 1 ? "was" : "were"} not stored.` : "";
+  return `Replayed ${formatCount(stored, "dead letter")}.${rest}`;
 }
 
-/** @param {ReplayResult[]} refused */
-function describeRefused(refused) {
-  if (refused.length === 0) return [];
+/**
+ * Name each letter that has not stored a value, and say what has happened to its key.
+ *
+ * @param {ReplayResult[]} results
+ * @param {ReplayResult[]} skipped
+ * @param {string[]} missing the keys of the letters that the node has not found
+ */
+function describeReplay(results, skipped, missing) {
+  const select = (/** @type {string} */ name) => results.filter(({ result }) => result === name);
+  const name = (/** @type {ReplayResult} */ { key }) => formatKey(key);
+  const explain = (/** @type {ReplayResult} */ { key, reason }) => `${formatKey(key)}: ${SKIP_REASONS[reason] ?? reason}`;
+  const forcible = skipped.filter((letter) => letter.can_force);
+  const replayAnyway = ignoreRepeats(() => void replay(forcible.map(({ id }) => id), true));
+
   return [
-    `${formatCount(refused.length, "dead letter")} ${refused.length === 1 ? "was" : "were"} refused again.`,
-    renderList(refused.map(({ key, reason }) => `${formatKey(key)}: ${reason}`)),
+    ...renderGroup("Deleted the key of #.", select("stored").filter((letter) => letter.is_delete).map(name)),
+    ...renderGroup("Removed # that a newer write has replaced. The key keeps that write.", select("superseded").map(name)),
+    ...renderGroup("Kept # whose TTL has ended. The key is unchanged.", select("expired").map(name)),
+    ...renderGroup("Kept # that the node or the store has refused again.", select("refused").map(explain)),
+    ...renderGroup(
+      "Skipped # that no replay can store. Copy the value with “Show” if you need it, then discard the letter.",
+      skipped.filter((letter) => !letter.can_force).map(explain),
+    ),
+    ...renderGroup("Skipped #, so that no deleted key comes back.", forcible.map(explain)),
+    ...(forcible.length > 0 ? [element("p", {}, button("Replay anyway", replayAnyway, { class: "danger" }))] : []),
+    ...renderGroup("Did not find #, which may have been replayed or discarded before.", missing),
   ];
 }
 
-/** @param {ReplayResult[]} skipped */
-function describeSkipped(skipped) {
-  if (skipped.length === 0) return [];
+/**
+ * @param {string} sentence with # for the number of letters
+ * @param {string[]} lines one for each letter
+ */
+function renderGroup(sentence, lines) {
+  if (lines.length === 0) return [];
+
+  const renderList = (/** @type {string[]} */ part) => element("ul", {}, ...part.map((line) => element("li", {}, line)));
+  const rest = lines.slice(MAX_LISTED_KEYS);
   return [
-    `Skipped ${formatCount(skipped.length, "dead letter")}, so that no deleted key comes back.`,
-    renderList(skipped.map(({ key, reason }) => `${formatKey(key)}: ${SKIP_REASONS[reason]}`)),
-    button("Replay anyway", ignoreRepeats(() => void replay(skipped.map(({ id }) => id), true)), { class: "danger" }),
+    sentence.replace("#", formatCount(lines.length, "dead letter")),
+    renderList(lines.slice(0, MAX_LISTED_KEYS)),
+    ...(rest.length > 0 ? [element("details", {}, element("summary", {}, `${rest.length} more`), renderList(rest))] : []),
   ];
-}
-
-/** @param {string[]} lines */
-function renderList(lines) {
-  const rest = lines.length > MAX_LISTED_KEYS ? [`${lines.length - MAX_LISTED_KEYS} more.`] : [];
-  return element("ul", {}, ...[...lines.slice(0, MAX_LISTED_KEYS), ...rest].map((line) => element("li", {}, line)));
-}
-
-/** @param {number} count of the letters that the node has not found */
-function describeMissing(count) {
-  return count > 0 ? ` ${count} ${count === 1 ? "was" : "were"} no longer there.` : "";
 }
 
 /** @param {string[]} ids */
@@ -260,40 +304,58 @@ async function discard(ids) {
   const loss = ids.length === 1 ? "This write is then lost." : "These writes are then lost.";
   if (!(await confirmAction("Discard", `Discard ${formatCount(ids.length, "dead letter")}? ${loss}`, { names }))) return;
 
-  const data = await send("discard", { ids });
-  if (data !== null)
-    showResult(`Discarded ${formatCount(data.discarded, "dead letter")}.${describeMissing(ids.length - data.discarded)}`);
+  await enqueue("discard", { ids }, async () => {
+    const { discarded } = await post("discard", { ids });
+    const missing = ids.length - discarded;
+    const rest = missing > 0 ? ` ${missing} ${missing === 1 ? "was" : "were"} no longer there.` : "";
+    return { summary: `Discarded ${formatCount(discarded, "dead letter")}.${rest}`, details: [] };
+  });
 }
 
 /**
- * Send an action after all earlier ones. Return the result, or null after an error or for a repeated tap.
+ * Run an action after all earlier ones, list the letters again, and show the reports. Ignore a repeated tap.
  *
  * @param {"replay" | "discard"} action
- * @param {{ids: string[], force?: boolean}} body
+ * @param {{ids: string[], force?: boolean}} selection
+ * @param {() => Promise<Report>} run
  */
-async function send(action, body) {
-  const name = JSON.stringify([action, body]);
-  if (pendingActions.has(name)) return null;
+async function enqueue(action, selection, run) {
+  const name = JSON.stringify([action, selection]);
+  if (pendingActions.has(name)) return;
 
-  clearNotices();
-  pendingActions.add(name);
-  return actions.add(`${PROGRESS[action]}…`, () => sendNow(action, body)).finally(() => pendingActions.delete(name));
-}
-
-/**
- * Send an action, and list the letters again. Return the result, or null after an error.
- *
- * @param {"replay" | "discard"} action
- * @param {{ids: string[], force?: boolean}} body
- */
-async function sendNow(action, body) {
-  try {
-    const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const { data } = await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin", timeoutMs: ACTION_TIMEOUT_MS });
-    await listDeadLetters();
-    return data;
-  } catch (error) {
-    showActionError("letters-alert", `${PROGRESS[action]} dead letters`, error);
-    return null;
+  if (pendingActions.size === 0) {
+    reports = [];
+    clearNotices();
   }
+  pendingActions.add(name);
+  await actions.add(`${PROGRESS[action]}…`, async () => {
+    const report = await run().catch((error) => ({ summary: "", details: [], error }));
+    // After an error, a node that hangs would delay the report by another timeout.
+    if (!report.error || report.summary || report.details.length > 0) await loadLetters((error) => (report.error ??= error));
+    reports.push(report);
+  });
+  pendingActions.delete(name);
+  showReports(`${PROGRESS[action]} dead letters`);
+}
+
+/** @param {string} action names the last action to a user who has left the view */
+function showReports(action) {
+  showResult(reports.map(({ summary }) => summary).filter(Boolean).join(" "));
+
+  const errors = reports.map(({ error }) => error).filter(Boolean);
+  const [first, ...others] = [...errors, ...reports.flatMap(({ details }) => details)];
+  const paragraphs = others.map((part) => (part instanceof Problem ? formatProblem(part) : part));
+  if (first) showActionError("letters-alert", action, first, ...paragraphs);
+
+  // A message at the top of the page stays until the user closes it, so the next message must not repeat it.
+  if (!isInSight("letters-alert")) reports = reports.map(({ summary }) => ({ summary, details: [] }));
+}
+
+/**
+ * @param {"replay" | "discard"} action
+ * @param {{ids: string[], force?: boolean}} body
+ */
+async function post(action, body) {
+  const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  return (await requestJson(`/admin/dead-letters/${action}`, { ...options, scope: "admin", timeoutMs: ACTION_TIMEOUT_MS })).data;
 }
