@@ -1,7 +1,7 @@
 """The transport of `Client`.
 
-urllib3 opens the connections, with their proxies and TLS, and decompresses responses. `http.client` formats requests
-and parses responses, because urllib3's layer on top of that library takes much of the CPU time of a small call.
+urllib3 opens the connections, with their proxies and TLS, and decompresses responses. The messages themselves are in
+`_http11`.
 
 urllib3's pools are not used, for three reasons. A pool raises the same errors whether or not the request was sent.
 It hides the socket, which `reset_connection` needs. And its lock stays held if a signal handler raises an exception at
@@ -19,7 +19,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from http.client import HTTPConnection as StandardConnection
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,18 +33,17 @@ from kvcore.client._endpoint import (
     CONNECT_TIMED_OUT,
     RESPONSE_TIMED_OUT,
     Endpoint,
-    Url,
     get_connect_timeout_s,
     reset_connection,
     split_upload,
 )
+from kvcore.client._http11 import Response, format_head
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
 # The first `Client` imports this module. If a cassette of VCR.py is open then, the imports above give stubs without a
 # socket, which would stay here after the cassette. VCR.py has no public way from a stub to the real class.
 if not TYPE_CHECKING:
-    StandardConnection = getattr(StandardConnection, "_baseclass", StandardConnection)
     HTTPConnection = getattr(HTTPConnection, "_baseclass", HTTPConnection)
     HTTPSConnection = getattr(HTTPSConnection, "_baseclass", HTTPSConnection)
 
@@ -74,6 +72,7 @@ class Urllib3Transport:
             UnavailableError: there is no response. `outcome` says whether the request may have been sent.
         """
         deadline_at = monotonic() + deadline_s
+        chunks = self._format_request(call)
         connection = self._take_idle_connection() or self._connect(timeout_s)
         sock = connection.sock
         pid = os.getpid()
@@ -85,23 +84,32 @@ class Urllib3Transport:
             if wait_s != sock.gettimeout():  # setting a timeout takes a system call
                 sock.settimeout(wait_s)
 
+        def receive() -> bytes:
+            limit_next_wait()
+            return sock.recv(CHUNK_BYTES)
+
+        response = Response(call.method)
         try:
             with self._end_on_close(sock) if call.is_long_poll else _NO_CONTEXT:
-                self._send_request(connection, call, limit_next_wait)
-                response = self._read_response(connection, limit_next_wait)
+                _send_chunks(sock, chunks, limit_next_wait)
+                response.read(receive)
+            body = _decompress(response)
         except BaseException as error:  # also an interrupt; raised again
             if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
                 reset_connection(sock.fileno())
-            connection.close()
+            sock.close()
             if isinstance(error, _NETWORK_ERRORS):
                 raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
             raise
 
-        self._idle.append(connection)
+        if response.keeps_connection:
+            self._idle.append(connection)
+        else:
+            sock.close()
         # If the transport was closed during the request, closing it again closes this connection too.
         if self._is_closed:
             self.close()
-        return response
+        return ReceivedResponse(response.status, response.headers, body, self._endpoint)
 
     def close(self) -> None:
         """Close the idle connections and end the long polls now. Close the others when their requests end."""
@@ -123,48 +131,15 @@ class Urllib3Transport:
             with self._polling_lock:  # so that `close` never uses the number of a socket that was closed meanwhile
                 self._polling.discard(sock)
 
-    def _send_request(self, connection: _Connection, call: Call[object], limit_next_wait: Callable[[], None]) -> None:
-        """Write a request. `limit_next_wait` sets the timeout of the socket, or raises TimeoutError at the deadline."""
+    def _format_request(self, call: Call[object]) -> list[bytes | memoryview]:
         body = call.body or b""
-        connection.putrequest(call.method, self._prefix + call.target, skip_host=True, skip_accept_encoding=True)
-        for name, text in {**self._headers, **call.headers}.items():
-            connection.putheader(name, text)
+        headers = {**self._headers, **call.headers}
         if body or call.method in _METHODS_WITH_BODY:
-            connection.putheader("Content-Length", str(len(body)))
-        connection.endheaders()
+            headers["Content-Length"] = str(len(body))
+        head = format_head(call.method, self._prefix + call.target, headers)
 
-        # The connection has only collected the head, so that a small body can leave in the same packet.
-        head = connection.take_output()
-        chunks: list[bytes | memoryview] = [head + body] if len(body) <= CHUNK_BYTES else [head, *split_upload(body)]
-        try:
-            for chunk in chunks:
-                limit_next_wait()
-                connection.sock.sendall(chunk)
-        except BrokenPipeError, ConnectionResetError, ssl.SSLEOFError:
-            pass  # A node refuses a body that is too large without reading it. Its response can still be read.
-
-    def _read_response(self, connection: _Connection, limit_next_wait: Callable[[], None]) -> ReceivedResponse:
-        content = io.BytesIO()
-        limit_next_wait()
-        with connection.getresponse() as response:
-            # `length` counts the bytes that are still missing. It is None if the response does not state its length.
-            while response.length != 0 and not response.isclosed():
-                limit_next_wait()
-                content.write(response.read1(CHUNK_BYTES))
-        if response.length:
-            raise ConnectionError(f"the connection was closed {response.length:,} bytes before the end of the response")
-
-        # `http.client` takes the end of the connection for the end of the head. A response that is cut off before its
-        # Content-Length would then look like an empty value.
-        body = content.getvalue()
-        if not body and response.status == 200 and response.length is None and not response.chunked:
-            raise ConnectionError("the connection was closed before the body of the response")
-
-        headers = {name.lower(): text for name, text in response.getheaders()}
-        # urllib3 is used here only to decompress the body.
-        if body and "content-encoding" in headers:
-            body = urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": headers["content-encoding"]}).data
-        return ReceivedResponse(response.status, headers, body, self._endpoint)
+        # A small body leaves in the same packet as the head. A second packet would wake the node twice.
+        return [head + body] if len(body) <= CHUNK_BYTES else [head, *split_upload(body)]
 
     def _take_idle_connection(self) -> _Connection | None:
         while True:
@@ -175,7 +150,7 @@ class Urllib3Transport:
 
             if connection.is_reusable():
                 return connection
-            connection.close()
+            connection.sock.close()
 
     def _connect(self, timeout_s: float) -> _Connection:
         connection = _build_connection(self._endpoint)
@@ -186,31 +161,17 @@ class Urllib3Transport:
         except (*_NETWORK_ERRORS, ValueError) as error:
             connection.close()
             raise self._endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
-        return _Connection(self._endpoint.base, connection.sock)
+        return _Connection(connection.sock)
 
 
-class _Connection(StandardConnection):
-    """HTTP on an open socket. It collects its output, so that the head and a small body can leave in one packet.
-
-    `http.client` would send them separately, which takes another system call, and wakes the node twice.
-    """
-
-    def __init__(self, node: Url, sock: Any) -> None:
-        super().__init__(node.host, node.port)
-        self.sock = sock
+class _Connection:
+    def __init__(self, sock: Any) -> None:
+        self.sock: socket.socket = sock
         self._socket_class = socket.socket
-        self._unsent = b""
-
-    def send(self, data: Any) -> None:
-        self._unsent += data
-
-    def take_output(self) -> bytes:
-        output, self._unsent = self._unsent, b""
-        return output
 
     def is_reusable(self) -> bool:
         # gevent's patches replace `socket.socket`. A socket of the old class would block all greenlets.
-        if self.sock is None or self._socket_class is not socket.socket:
+        if self._socket_class is not socket.socket:
             return False
         return not wait_for_read(self.sock, timeout=0)  # an idle socket is readable if the node has closed it
 
@@ -258,10 +219,26 @@ def _build_connection(endpoint: Endpoint) -> HTTPConnection:
     return connection
 
 
+def _send_chunks(sock: socket.socket, chunks: list[bytes | memoryview], limit_next_wait: Callable[[], None]) -> None:
+    """Write a request. `limit_next_wait` sets the timeout of the socket, or raises TimeoutError at the deadline."""
+    try:
+        for chunk in chunks:
+            limit_next_wait()
+            sock.sendall(chunk)
+    except BrokenPipeError, ConnectionResetError, ssl.SSLEOFError:
+        pass  # A node refuses a body that is too large without reading it. Its response can still be read.
+
+
+def _decompress(response: Response) -> bytes:
+    body = response.body.getvalue()
+    encoding = response.headers.get("content-encoding")
+    return urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": encoding}).data if body and encoding else body
+
+
 def _close_all(idle: list[_Connection]) -> None:
     with suppress(IndexError):  # a test for an empty list would race with other threads
         while True:
-            idle.pop().close()
+            idle.pop().sock.close()
 
 
 def _describe_error(error: BaseException, *, if_timeout: str) -> str:
