@@ -43,7 +43,6 @@ _ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
 _NOT_ROUTED: Final = (*range(200, 300), 404)
 """What a proxy responds with if it does not pass a path on."""
 _REDIS_PORT_PREFIX: Final = re.compile(r"redis/[0-9]+/")
-_EMPTY_INPUT: Final = "is empty, as after an export that has failed. If the source has no keys, you need no import"
 _INCOMPLETE_EXPORTS: Final = {
     ".part": "is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`",
     ".incomplete": "lacks the values that its export could not read. If you do not need them, rename the file",
@@ -225,7 +224,7 @@ def import_keys(
     FILE is an export of kvctl, `etcdctl get --prefix "" -w json` or `consul kv export`, or any JSON array or JSON lines
     with the members "key" and "value", and optionally "ttl" or "expires_at". It may be compressed with gzip or zstd.
     Expired keys are skipped. Entries that cannot be imported are kept in a file with the reasons, which can be imported
-    later. The exit code is then 1, as it is for a file that is empty, is cut off or says that it is incomplete.
+    later. The exit code is then 1, as it is for a file that is cut off or says that it is incomplete.
 
     URL has the form redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS. The password can also be in
     REDISCLI_AUTH. The import only reads Redis. It copies strings and hashes with their expiry, and counts the keys of
@@ -298,10 +297,9 @@ def import_keys(
     if summary.failed:
         reasons = f"the reasons. The first is: {importer.first_reason}" if importer.first_reason else "the reasons"
         print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with {reasons}")
-    is_empty = not summary.read and source.form == "lines"
-    gap = _EMPTY_INPUT if is_empty else _INCOMPLETE_EXPORTS.get(Path(file).suffix)
+    gap = _INCOMPLETE_EXPORTS.get(Path(file).suffix)
     if gap:
-        print_message(f"{'stdin' if file == '-' else file} {gap}")
+        print_message(f"{file} {gap}")
     _exit_unless_complete(summary, has_failed=bool(gap))
 
 
