@@ -40,7 +40,7 @@ OLD = version_at(EPOCH_MS - 5000)
 
 
 class Way(NamedTuple):
-    """A request that writes the key "k", which has the value 1, and the value that the check must see."""
+    """A request that writes the key "k", which has the value `before`, and the value that the check must see."""
 
     line: str
     body: bytes | None
@@ -48,6 +48,7 @@ class Way(NamedTuple):
     header: str = JSON_TYPE
     condition: str = ""
     refusal: bytes = b"/problems/refused-by-plugin"
+    before: bytes = b"1"
 
 
 PUT = b'{"data":{"key":"k","value":2}}'
@@ -65,10 +66,12 @@ WAYS = {
     "DELETE /raw": [Way("DELETE /raw?key=k", None, None)],
     "PATCH /kv": [
         Way("PATCH /kv", b'{"data":{"key":"k","increment":2}}', b"3"),
-        Way("PATCH /kv", b'{"data":{"key":"k","merge":{"a":1}}}', b'{"a":1}'),
+        Way("PATCH /kv", b'{"data":{"key":"k","merge":{"a":1}}}', b'{"a":1}', before=b"{}"),
         Way("PATCH /kv", b'{"data":{"key":"k","ttl":5}}', b"1"),
     ],
-    "PATCH /kv/{key}": [Way("PATCH /kv/k", b'{"a":1}', b'{"a":1}', "Content-Type: application/merge-patch+json")],
+    "PATCH /kv/{key}": [
+        Way("PATCH /kv/k", b'{"a":1}', b'{"a":1}', "Content-Type: application/merge-patch+json", before=b"{}")
+    ],
     "POST /batch": [
         Way("POST /batch", batch_body(("k", operation), atomic=atomic), value)
         for operation, value in OPERATIONS.items()
@@ -142,12 +145,21 @@ async def open_guarded(check: Callable[[ProposedWrite], Any]) -> AsyncIterator[t
         assert not node.tasks.problem
 
 
-async def is_unchanged(node: Node, guard: Guard) -> bool:
-    """Return True if the cache and the store have the first value of "k", and nothing is queued."""
+async def prepare(node, guard, key, way):
+    """Give a key the value that a way of writing needs, and return its version."""
+    check, guard.check = guard.check, lambda write: None
+    await node.service.write([Write(key, way.before)], ack="stored")
+    guard.check = check
+    guard.seen.clear()
+    return guard.opened["FakeStore"].entries[key].version
+
+
+async def is_unchanged(node: Node, guard: Guard, value: bytes = b"1") -> bool:
+    """Return True if the cache and the store have this value for "k", and nothing is queued."""
     reads: list[Any] = [await node.service.read(["k"], from_store=from_store) for from_store in (False, True)]
     queue: QueueWithLetter = guard.opened["QueueWithLetter"]
     return (
-        all(result.entry and (result.entry.value, result.entry.expires_at_ms) == (b"1", None) for (result,) in reads)
+        all(result.entry and (result.entry.value, result.entry.expires_at_ms) == (value, None) for (result,) in reads)
         and "publish" not in queue.faults.calls
         and "1" in queue.letters
     )
@@ -168,16 +180,16 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
         if fast_path:
             harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
         for way in (way for ways in WAYS.values() for way in ways):
-            guard.seen.clear()
+            version = await prepare(node, guard, "k", way)
             headers = tuple(filter(None, (HOST, "Authorization: Bearer ada", way.header, way.condition)))
-            body = way.body and way.body.replace(b"VERSION", guard.opened["FakeStore"].entries["k"].version.encode())
+            body = way.body and way.body.replace(b"VERSION", version.encode())
             _, transport = harness.connect(request(way.line, body, headers))
             while not transport.written or harness.connections.tasks:
                 await asyncio.sleep(0.001)  # in virtual time
             assert way.refusal in transport.written, (way, transport.written)
             assert b"'fake' refuses this write: k is locked" in transport.written, way
             assert [(write.key, write.value, write.caller) for write in guard.seen[-1:]] == [("k", way.value, "ada")]
-            assert await is_unchanged(node, guard), way
+            assert await is_unchanged(node, guard, way.before), way
 
 
 @pytest.mark.parametrize("fast_path", [False, True])
@@ -187,13 +199,12 @@ async def test_every_way_to_write_under_kvcore_needs_the_scope_admin(fast_path: 
     def refuse(write: ProposedWrite) -> None:
         raise RefusedByPluginError("no")
 
-    async with open_guarded(lambda write: None) as (node, app, guard):
-        await node.service.write([Write("kvcore/k", b"1")], ack="stored")
-        version, guard.check = guard.opened["FakeStore"].entries["kvcore/k"].version, refuse
+    async with open_guarded(refuse) as (node, app, guard):
         harness = ProtocolHarness(app=app, connections=1000, memory=node.memory)
         if fast_path:
             harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
         for way in (way for ways in WAYS.values() for way in ways):
+            version = await prepare(node, guard, "kvcore/k", way)
             line = re.sub(r"(?<=[/=])k$", "kvcore/k", way.line)
             body = way.body and way.body.replace(b'"k"', b'"kvcore/k"').replace(b"VERSION", version.encode())
             for token, problem in (("bob", b"/problems/forbidden"), ("ada", way.refusal)):
