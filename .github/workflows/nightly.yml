@@ -91,6 +91,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: ./test.sh -e containers
 
   cockroachdb:
@@ -103,6 +106,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       # With `cockroach` on PATH, the tests start three nodes, which they can also kill and pause.
       - name: Take CockroachDB from the image that Compose uses
         run: |
@@ -126,6 +132,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: ./test.sh -e ${{ matrix.environment }}
       - if: ${{ !cancelled() && matrix.environment == 'coverage' }}
         uses: actions/upload-artifact@v7

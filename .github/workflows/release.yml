@@ -24,6 +24,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: pip install -c constraints.txt hatchling
       - name: Name this repository in the npm package, because npm compares it with the package's provenance
         working-directory: clients/typescript

@@ -48,6 +48,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: ./test.sh -e project -- --slow -k "actionlint or shellcheck or deno"
 
   matrix:
@@ -64,6 +67,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: ./test.sh -e ${{ matrix.environment }}
 
   # Only the tests that need no server, because the others need Linux.
@@ -77,6 +83,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - name: Test, with more than the default of 256 open files
         run: |
           ulimit -n 10240

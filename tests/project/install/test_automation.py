@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import json
 import re
 import shutil
 import subprocess
@@ -58,9 +59,12 @@ def test_each_job_that_runs_tests_installs_the_tested_python() -> None:
             assert re.findall(r"(?:python:|'python-version': ')(3\.\d+)", str(job)) == [TESTED_PYTHON], name
 
 
-def test_each_job_in_a_container_installs_node() -> None:
-    """Otherwise test.sh installs Debian's Node.js 18, with which the tests that run npm fail."""
-    assert [name for name, job in JOBS.items() if "container" in job and "actions/setup-node" not in str(job)] == []
+def test_each_job_that_runs_tests_or_npm_installs_the_declared_node() -> None:
+    """The Node.js of the runners and of Debian is too old, and where CI is set, a test that needs a newer one fails."""
+    package = json.loads((ROOT / "clients/typescript/package.json").read_text())
+    for name, job in JOBS.items():
+        if re.search(r"\./test\.sh|\.ci/run|\bnpm\b", str(job.get("steps"))):
+            assert re.findall(r"'node-version': '(\d+)'", str(job)) == [package["engines"]["node"].lstrip(">=")], name
 
 
 def test_the_long_run_has_twice_its_time() -> None:
