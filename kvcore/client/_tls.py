@@ -8,7 +8,7 @@ from typing import Any, Self
 import certifi
 
 from kvcore.errors import SettingsError
-from kvcore.system.certificates import load_authorities, load_certificate
+from kvcore.system.certificates import create_client_context, load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
 
 
@@ -85,7 +85,7 @@ def _find_default_authorities() -> tuple[str | None, str | None]:
 
 def _trust(file: str | None, folder: str | None) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=file, capath=folder)
+        return create_client_context(file, folder)
     except OSError as error:
         raise SettingsError(
             f"the certificates in SSL_CERT_FILE or SSL_CERT_DIR cannot be read: {error}; correct or unset it"

@@ -9,6 +9,17 @@ from typing import NoReturn
 from kvcore.errors import SettingsError
 
 
+def create_client_context(ca_file: str | None = None, ca_folder: str | None = None) -> ssl.SSLContext:
+    """Return a context that verifies the chain and the name, and accepts the certificates that libpq and curl accept.
+
+    Python's default also demands extensions of RFC 5280, such as the Authority Key Identifier, which the certificates
+    of Memorystore and of many private authorities lack.
+    """
+    context = ssl.create_default_context(cafile=ca_file, capath=ca_folder)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
 def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
     """Return the context for a backend's connections. Without `ca_file`, it trusts the authorities of the system.
 
@@ -20,7 +31,7 @@ def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key
     setting = "tls_ca_file"  # the setting that an error will name
     try:
         with _explain_ca_errors(ca_file) if ca_file else nullcontext():
-            context = ssl.create_default_context(cafile=ca_file or None)
+            context = create_client_context(ca_file or None)
         setting = "tls_cert_file"
         if cert_file:
             load_certificate(context, cert_file, key_file)

@@ -25,7 +25,7 @@ from deploy.servers.process import ServerProcess, wait_until
 from kvcore.cli.transfer.redis_connection import RedisConnection
 from kvcore.client import Client, Value
 from kvcore.model import JSON, to_unix_ms
-from tests.support.certificates import Authority
+from tests.support.certificates import Authority, issue_without_key_identifier
 from tests.support.fixtures import required
 from tests.support.kvctl import kvctl
 
@@ -432,4 +432,14 @@ def test_tls_checks_the_certificate(target: Target, tmp_path: Path) -> None:
         source.set("a", 1)
         assert "private CA" in target.run(url, code=1).stderr
         target.run(f"{url}&ssl_ca_certs={authority.file}")
+    assert list(target.read()) == ["a"]
+
+
+@pytest.mark.slow
+def test_tls_accepts_a_certificate_that_redis_cli_accepts(target, tmp_path):
+    (ca_file, pem), port = issue_without_key_identifier(tmp_path), free_port()
+    options = ("--tls-port", port, "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no")
+    with running_redis(tmp_path, *options) as source:
+        source.set("a", 1)
+        target.run(f"rediss://:{PASSWORD}@{HOST}:{port}?ssl_ca_certs={ca_file}")
     assert list(target.read()) == ["a"]

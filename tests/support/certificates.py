@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from deploy.servers.ports import HOST
 
@@ -42,6 +46,24 @@ def issue_dated(age_days: float, days_left: float, authority: trustme.CA | None 
     begin = now - timedelta(days=age_days)
     end = now + timedelta(days=days_left)
     return (authority or trustme.CA()).issue_cert(HOST, not_before=begin, not_after=end)
+
+
+def issue_without_key_identifier(folder: Path) -> tuple[Path, Path]:
+    """Return the file of a CA, and a file with a key and a certificate that Python's strict verification refuses."""
+    authority, key, now = trustme.CA(), ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    issuer = x509.load_pem_x509_certificate(authority.cert_pem.bytes()).subject
+    name, day = x509.Name.from_rfc4514_string("CN=server"), timedelta(days=1)
+    builder = x509.CertificateBuilder(issuer, name, key.public_key(), 1, now - day, now + day)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address(HOST))]), critical=False)
+    certificate = builder.sign(
+        serialization.load_pem_private_key(authority.private_key_pem.bytes(), None), hashes.SHA256()
+    )
+
+    pem = serialization.Encoding.PEM
+    key_text = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    replace_file(folder / "old-ca.crt", authority.cert_pem.bytes())
+    replace_file(folder / "old.pem", key_text + certificate.public_bytes(pem))
+    return folder / "old-ca.crt", folder / "old.pem"
 
 
 def node_settings(folder: Path, authority: Authority, *, clients: Authority | None = None) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import os
 import re
+import ssl
 from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -137,6 +138,7 @@ def _parse_url(url: str, token: str | None) -> tuple[str, Any, dict[str, Any]]:
     if uses_tls:
         options["ssl_cert_reqs"] = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
         options["ssl_check_hostname"] = options.get("ssl_check_hostname", "").lower() not in ("false", "no", "0")
+        options["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]  # see `create_client_context`
 
     url_without_credentials = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{database}"
     return url_without_credentials, redis.SSLConnection if uses_tls else redis.Connection, options

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import cached_property
 from importlib.metadata import version
 from threading import Thread
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -21,6 +23,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.sampling import DEFAULT_ON
 from requests import PreparedRequest, Session
+from requests.adapters import HTTPAdapter
+from urllib3.util import create_urllib3_context
 
 from kvcore_tracing_otel.settings import OtelSettings, parse_headers
 from kvcore_tracing_otel.tracer import OtelTracer
@@ -75,15 +79,23 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
         await _close(provider, exporter)
 
 
-def _build_session(settings: OtelSettings) -> Session | None:
-    """Return a session that sends the current headers, and bypasses proxies for a local collector.
+class _TlsAdapter(HTTPAdapter):
+    """Accepts the certificates that kvcore's backends accept. Requests loads the authorities into the context."""
 
-    Return None if neither is needed, so that the exporter uses its default session.
-    """
+    def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> Any:
+        host, options = super().build_connection_pool_key_attributes(*args, **kwargs)
+        return host, {**options, "ssl_context": self._context}
+
+    @cached_property
+    def _context(self) -> ssl.SSLContext:
+        context = create_urllib3_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
+
+
+def _build_session(settings: OtelSettings) -> Session:
+    """Return a session that sends the current headers, and bypasses proxies for a local collector."""
     is_local = urlsplit(settings.endpoint).hostname in ("localhost", "127.0.0.1", "::1")
-    if not (is_local or settings.headers):
-        return None
-
     if settings.headers:
         settings.headers.check_changes(parse_headers)
         parse_headers(settings.headers.reveal())  # invalid headers stop the start
@@ -94,6 +106,7 @@ def _build_session(settings: OtelSettings) -> Session | None:
         return request
 
     session = Session()
+    session.mount("https://", _TlsAdapter())
     session.trust_env = not is_local
     # Requests calls `auth` for every request, so each export gets the current headers.
     session.auth = add_headers
