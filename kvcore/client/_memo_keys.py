@@ -21,7 +21,7 @@ from pathlib import PurePath
 from types import CodeType, MappingProxyType
 from typing import Any, Final
 
-from kvcore.client._state import get_state
+from kvcore.client._state import DICT_TYPES, get_state
 from kvcore.wire.records import SCALAR_TYPES, is_model_class
 
 VARIANT_SEPARATOR: Final = "."
@@ -100,7 +100,7 @@ def _describe(value: Any) -> object:
         return ["builtins.list", list(map(_describe, value))]
     if type(value) is set:
         return ["builtins.set", sorted(map(_describe, value), key=ascii)]
-    if type(value) is dict:
+    if type(value) in DICT_TYPES:
         pairs = [[_describe(name), _describe(member)] for name, member in value.items()]
         return ["builtins.dict", sorted(pairs, key=lambda pair: ascii(pair[0]))]
 

@@ -351,7 +351,7 @@ class Memo:
             self.warn(f"{error}. {remedy}" if remedy else error)
             return None, result
 
-        if loss := next((item for item in differences if not item.is_int_to_float), None):
+        if loss := next((item for item in differences if not item.is_harmless), None):
             self.warn(loss.explain("annotate a return type that exists at run time, and"))
             return None, result
 

@@ -25,6 +25,7 @@ from zoneinfo import ZoneInfo
 from kvcore.wire.records import SCALAR_TYPES, get_fields, is_model_class, list_declared_fields
 
 PLAIN_TYPES: Final = SCALAR_TYPES | {list, dict}
+DICT_TYPES: Final = frozenset((dict, frozendict))
 DECLARABLE_TYPES: Final = (Decimal, date, time, timedelta, UUID, Enum, tuple, set, frozenset)
 """Like records, these come back from JSON if the reader declares them."""
 COPY_THE_ROW: Final = (
@@ -57,7 +58,7 @@ _TYPES_WITH_EXACT_STR: Final[tuple[Any, ...]] = (UUID, PurePath, IPv4Address, IP
 def get_state(value: Any) -> dict[str, Any] | None:
     """Return all that a value carries besides its class, by name. Return None if that is unknown, as for a connection.
 
-    The caller handles the scalars of JSON and the exact types `list`, `dict` and `set`, to which all states lead.
+    The caller handles the scalars of JSON and the exact types `list`, `set` and `DICT_TYPES`. All states lead to these.
     """
     if isinstance(value, Enum):
         return {_CONTENT: value.name or value.value}  # a combination of flags may have no name
@@ -79,6 +80,8 @@ def _get_items(value: Any) -> dict[str, Any] | None:
     if isinstance(value, dict) and not isinstance(value, OrderedDict):
         # For the query `tag=a&tag=b`, the `items` of the subclasses in Django and Flask have only one of the values.
         return {_CONTENT: dict(dict.items(value))}
+    if isinstance(value, frozendict):
+        return {_CONTENT: dict(value)}
     if isinstance(value, Mapping):
         return {_CONTENT: list(map(list, value.items()))}
 
@@ -156,9 +159,10 @@ class Difference(NamedTuple):
     """The innermost object that has the part as an attribute, or None."""
 
     @property
-    def is_int_to_float(self) -> bool:
-        """True for 0 and 0.0. Type checkers accept an `int` wherever `float` is declared."""
-        return type(self.value) is int and type(self.copy) is float and self.value == self.copy
+    def is_harmless(self) -> bool:
+        """True for 0 and 0.0, which type checkers accept for a `float`, and for a dict and a frozendict."""
+        is_int_to_float = type(self.value) is int and type(self.copy) is float and self.value == self.copy
+        return is_int_to_float or {type(self.value), type(self.copy)} == DICT_TYPES
 
     def explain(self, how_to_declare: str = "declare a type") -> str:
         """Return the change and its remedy. `how_to_declare` says where the type of a part outside a record goes."""
@@ -185,7 +189,7 @@ class Difference(NamedTuple):
             return UPDATE_WITHOUT_TYPE
         if hasattr(self.value, "get_secret_value"):
             return f"Give the secret a serializer that returns its value: `@field_serializer({name!r})`"
-        if type(self.value) is type(self.copy) is dict:
+        if type(self.value) in DICT_TYPES and type(self.copy) in DICT_TYPES:
             return "Add the missing members to the declared type, or make each key a string"
         if type(self.value) is type(self.copy):
             return "Keep all state in fields, and let the constructor set them"
@@ -230,6 +234,10 @@ def find_differences(
     """
     if as_declared and type(value) is int and type(copy) in (float, Decimal) and value == copy:
         return
+    if type(value) is not type(copy) and {type(value), type(copy)} == DICT_TYPES:
+        if not as_declared:
+            yield Difference(path, value, copy, owner)
+        value, copy = dict(value), dict(copy)
 
     parts = _pair_parts(value, copy, as_declared=as_declared) if type(value) is type(copy) else None
     if parts is None:
@@ -245,7 +253,7 @@ def _pair_parts(value: Any, copy: Any, *, as_declared: bool) -> list[tuple[str, 
     """Return the matching parts of two values of one class, each with its step in a path. None means a mismatch."""
     if type(value) in SCALAR_TYPES:
         return [] if value == copy else None
-    if type(value) in (list, dict, set):
+    if type(value) in (list, dict, frozendict, set):
         return _pair_items(value, copy)
 
     if as_declared and _has_fixed_offset(value):
@@ -306,7 +314,7 @@ def _convert_default(field: Any, value: object, copy: object) -> object:
 def _use_enum_values(value: Any) -> Any:
     if type(value) in (list, tuple, set, frozenset):
         return type(value)(map(_use_enum_values, value))
-    if type(value) is dict:
+    if type(value) in DICT_TYPES:
         return dict(map(_use_enum_values, value.items()))
     return value.value if isinstance(value, Enum) else value
 

@@ -76,7 +76,7 @@ def _add_profile(layers: list[dict[SettingPath, SourcedValue]]) -> list[dict[Set
 def leaves(path: SettingPath, tree: Mapping[str, Any]) -> Iterator[tuple[SettingPath, Any]]:
     """Yield the leaves of a tree with their paths. An empty table is a leaf."""
     for name, value in tree.items():
-        if isinstance(value, dict) and value:
+        if isinstance(value, dict | frozendict) and value:
             yield from leaves((*path, name), value)
         else:
             yield (*path, name), value

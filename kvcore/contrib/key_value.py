@@ -138,7 +138,7 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
 
 def _check_plain_json(value: object) -> None:
     """Raise SerializationError where the library would write a tuple as a list, or the dict key 1 as "1"."""
-    if type(value) is dict and all(type(name) is str for name in value):
+    if type(value) in (dict, frozendict) and all(type(name) is str for name in value):
         _check_plain_json(list(value.values()))
     elif type(value) is list:
         for item in value:

@@ -300,7 +300,8 @@ class PatchFields(msgspec.Struct, frozen=True, kw_only=True):
         Meta(description="With `increment`: if the result would be higher, nothing changes, and the status is 412."),
     ] = UNSET
     merge: Annotated[
-        Raw | UnsetType, Meta(description="An object, as a JSON merge patch (RFC 7396). A member that is `null` is removed.")
+        Raw | UnsetType,
+        Meta(description="An object, as a JSON merge patch (RFC 7396). A member that is `null` is removed."),
     ] = UNSET
     ttl: Annotated[
         Annotated[int, Meta(ge=1, le=MAX_TTL_S)] | UnsetType | None,

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, Final, NewType
+from typing import Any, Final, Never, NewType, NoExtraItems, get_origin
 
 import msgspec
 
@@ -174,7 +174,7 @@ def _build_decoder(type_: Any) -> Callable[[bytes], Any]:
         return partial(_validate, type_.model_validate_json)
 
     try:
-        return json_decoder(type_, dec_hook=_decode_nested_model).decode
+        decoder = json_decoder(type_, dec_hook=_decode_nested_model)
     except TypeError as error:
         # To msgspec a model is a "custom type", which it refuses in a union such as `Cat | Dog`. Pydantic then decodes
         # the whole value. It must expect bytes outside of models in base64, as msgspec has written them. The `NewType`
@@ -185,6 +185,32 @@ def _build_decoder(type_: Any) -> Callable[[bytes], Any]:
                 adapter = pydantic.TypeAdapter(NewType("Value", type_), config={"val_json_bytes": "base64"})
                 return partial(_validate, adapter.validate_json)
         raise
+
+    _refuse_extra_items(msgspec.inspect.type_info(type_), set())
+    return decoder.decode
+
+
+def _refuse_extra_items(part: object, seen: set[int]) -> None:
+    """Raise TypeError if a type has a `TypedDict` with `extra_items`, because msgspec would drop those members."""
+    if isinstance(part, msgspec.inspect.TypedDictType) and _has_extra_items(part.cls):
+        raise TypeError(
+            f"{part.cls.__name__} would lose its `extra_items`. Declare the value as a `dict`, such as `dict[str, int]`"
+        )
+
+    if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:  # a type can recur
+        seen.add(id(part))
+        for member in msgspec.structs.astuple(part):
+            for item in member if isinstance(member, tuple) else (member,):
+                _refuse_extra_items(item, seen)
+
+
+def _has_extra_items(class_: Any) -> bool:
+    """A `TypedDict` inherits its extra items, unless it is closed, but its attributes do not show that."""
+    class_ = get_origin(class_) or class_
+    declared = getattr(class_, "__extra_items__", NoExtraItems)
+    if declared is not NoExtraItems or getattr(class_, "__closed__", None):
+        return declared not in (NoExtraItems, Never)
+    return any(map(_has_extra_items, getattr(class_, "__orig_bases__", ())))
 
 
 _build_cached_decoder: Final = lru_cache(maxsize=512)(_build_decoder)

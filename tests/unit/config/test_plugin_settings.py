@@ -15,7 +15,7 @@ from kvcore.config import ResolvedSettings, describe, resolve, resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.plugin import AuthenticatorFactory, Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
-from kvcore.system.secret import redact
+from kvcore.system.secret import redact, redact_all
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import FakeCache
 from tests.support.kvctl import kvctl
@@ -367,3 +367,25 @@ def test_the_template_is_valid_with_a_nested_table(
 
     flags = {"auth.mode": "nested", "auth.nested.url": "u", "auth.nested.pair": "[1, 2]"}
     assert resolve(plugins, file=file, environment={}, flags=flags).authentication == Nested(url="u", pair=Pair(1, 2))
+
+
+def test_a_frozendict_is_a_table_and_its_secrets_are_hidden() -> None:
+    class Smtp(msgspec.Struct, frozen=True):
+        password: Secret
+
+    class Frozen(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+        headers: frozendict[str, Secret] = frozendict()
+        servers: list[Smtp] = []
+        urls: frozendict[str, str] = frozendict()
+
+    plugins = load_plugins(extra=[("frozen", SimpleNamespace(kvcore_settings=hookimpl(lambda: Frozen)))])
+    table = frozendict(
+        headers=frozendict(A="frozen-header-4711"),
+        servers=[frozendict(password="frozen-password-4711")],
+        urls=frozendict(a="https://example.com/?token=frozen-token-4711"),
+    )
+    resolved = resolve_mapping(plugins, frozendict(plugins=frozendict(frozen=table)))
+
+    assert resolved.flatten()["plugins.frozen.headers"] == {"A": "******"}
+    assert "4711" not in redact("frozen-header-4711 frozen-password-4711 frozen-token-4711")
+    assert "4711" not in str(redact_all(table))
