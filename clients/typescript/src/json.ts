@@ -31,6 +31,10 @@ export function stringify(value: unknown, { bigints = true, depth = 0 } = {}): s
   if (Object.is(value, -0)) return "-0";
   if (value === null || typeof value === "boolean" || Number.isFinite(value)) return String(value);
   if (typeof value === "bigint" && bigints) return String(value);
+  if (isRawJson(value)) {
+    if (bigints) return checkText("a string in the value", value.rawJSON);
+    throw new TypeError("JSON.rawJSON would not come back from JSON: use a number or a string");
+  }
 
   const nested = { bigints, depth: depth + 1 };
   if (Array.isArray(value)) return `[${Array.from(value, (item) => stringify(item, nested)).join()}]`;
@@ -42,6 +46,11 @@ export function stringify(value: unknown, { bigints = true, depth = 0 } = {}): s
   const name = typeof value === "number" ? value : value?.constructor?.name;
   const remedy = REMEDIES[getTypeName(value)] ?? "convert it to a plain object, an array or a string";
   throw new TypeError(`${name} would not come back from JSON: ${remedy}`);
+}
+
+/** Return true for a result of `JSON.rawJSON`, which looks like a plain object. Some browsers lack that function. */
+function isRawJson(value: unknown): value is { rawJSON: string } {
+  return (JSON as { isRawJSON?: (value: unknown) => boolean }).isRawJSON?.(value) ?? false;
 }
 
 /** Return false for an instance of a class. Each frame has its own `Object.prototype`, so count the prototypes. */

@@ -31,9 +31,22 @@ export type Patch = Extract<Operation, { op: "increment" | "merge" | "expire" }>
 /** Refuse unknown options. Without a compiler, a misspelt condition or TTL would go unnoticed. */
 export function checkOptions(options: object, ...known: string[]): void {
   if (typeof options !== "object") throw new TypeError(`options must be an object, not ${getTypeName(options)}`);
-  for (const name of Object.keys(options)) {
+  for (const [name, option] of Object.entries(options)) {
     if (!known.includes(name))
       throw new TypeError(`unknown option ${name}; use one of ${[...new Set(known)].join(", ")}`);
+    if (/(Seconds|Ms)$/.test(name)) checkDuration(name, option);
+  }
+}
+
+/** Refuse an object such as a `Temporal.Duration`, and a TTL that is not finite. */
+function checkDuration(name: string, duration: unknown): void {
+  if (typeof duration === "object" && duration !== null) {
+    const unit = name.endsWith("Ms") ? "milliseconds" : "seconds";
+    const remedy = getTypeName(duration) === "Temporal.Duration" ? `: use duration.total("${unit}")` : "";
+    throw new TypeError(`${name} must be a number, not ${getTypeName(duration)}${remedy}`);
+  }
+  if (name === "ttlSeconds" && typeof duration === "number" && !Number.isFinite(duration)) {
+    throw new TypeError(`ttlSeconds must be a finite number, not ${duration}`);
   }
 }
 
@@ -90,7 +103,8 @@ export function isConditional({ ifMatch, ifAbsent }: Conditions): boolean {
 export function formatExpiry(expiresAt: Date | null | undefined): string | undefined {
   if (expiresAt === undefined || expiresAt === null) return undefined;
   if (getTypeName(expiresAt) !== "Date" || Number.isNaN(expiresAt.getTime())) {
-    throw new TypeError("expiresAt must be a valid Date");
+    const remedy = getTypeName(expiresAt).startsWith("Temporal.") ? ": use new Date(time.epochMilliseconds)" : "";
+    throw new TypeError(`expiresAt must be a valid Date${remedy}`);
   }
   return expiresAt.toISOString();
 }
@@ -106,6 +120,7 @@ export function encodeValue(value: unknown, mediaType: string | undefined): stri
 /** Return the members that say what a patch changes. */
 export function buildPatch(patch: Patch): object {
   const ttl = patch.ttlSeconds;
+  checkDuration("ttlSeconds", ttl);
   if (patch.op === "increment") {
     const { by = 1, minimum, maximum } = patch;
     for (const [name, number] of Object.entries({ by, minimum, maximum })) {

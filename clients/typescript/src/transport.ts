@@ -34,6 +34,13 @@ const LARGE_VALUE_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
 // Node.js gives these before it has sent anything. Browsers do not say why a request failed.
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+// The codes or messages with which Node.js refuses to send a request, and what to do. A retry cannot help.
+const REFUSAL_HINTS: [RegExp, string][] = [
+  [/^UND_ERR_INVALID_ARG$/, "if you pass a dispatcher of undici, use the `fetch` of that same package"],
+  [/^UND_ERR_CLOSED$/, "do not close its dispatcher before the last call"],
+  [/^ERR_ACCESS_DENIED$/, "start Node.js with --allow-net"],
+  [/^bad port$/, "let the node listen on a port that fetch allows, such as 8000"],
+];
 // The codes of Node.js for a failed TLS handshake, and what to do. The node has read no request then.
 const TLS_HINTS: [RegExp, string][] = [
   [/^UNABLE_TO_(VERIFY_LEAF|GET_ISSUER)|SELF_SIGNED_CERT/, "name the certificate of its CA in NODE_EXTRA_CA_CERTS"],
@@ -148,6 +155,11 @@ export class Transport {
         throw new UnavailableError(`${this.#url} did not respond in time`, { outcome: "unknown" });
       }
       const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
+      const remedy = REFUSAL_HINTS.find(([pattern]) => pattern.test(cause?.code ?? cause?.message ?? ""))?.[1];
+      if (remedy) {
+        const message = `fetch refuses to send a request to ${this.#url}: ${cause?.message?.trim()}; ${remedy}`;
+        throw new RequestError(message, { outcome: "not-applied", cause: error });
+      }
       const hint = TLS_HINTS.find(([pattern]) => pattern.test(cause?.code ?? ""))?.[1];
       const outcome = hint || NOT_CONNECTED.includes(cause?.code ?? "") ? "not-applied" : "unknown";
       let message = `no response from ${this.#url}: ${cause?.message?.trim() || cause?.code || error}`;

@@ -282,7 +282,7 @@ test("neither errors nor the client show a token or a password", async () => {
       () => wrong.head("k"),
       () => wrong.getMany(["k"]),
       () => wrong.watch().next(),
-      () => new Client("http://127.0.0.1:1", { token: secret, retries: { tries: 1 } }).get("k"),
+      () => new Client("http://127.0.0.1:2", { token: secret, retries: { tries: 1 } }).get("k"),
       async () => new Client(url, { token: `${secret}\nx` }),
       async () => new Client(`http://me:${secret}@host`),
       async () => new Client(`http://me:${secret}@[`),
@@ -353,4 +353,40 @@ test("an update keeps the text of all that it does not change", async () => {
     return { ...others, rows: [last, { ...row, n: 2 }, first, gone] };
   });
   expect((await client.get(key))?.text()).toBe(`{${kept},"rows":[1e2,{"n":2,"price":19.50},1.0,1]}`);
+});
+
+test("JSON.rawJSON is stored as its text, and an update refuses it", async () => {
+  const client = new Client(url);
+  const price = (JSON as any).rawJSON("19.90");
+  const key = `raw/${crypto.randomUUID()}`;
+  await client.put(key, { price });
+  expect((await client.get(key))?.text()).toBe('{"price":19.90}');
+  expect((await client.merge(key, { old: [price] })).text()).toBe('{"price":19.90,"old":[19.90]}');
+  await expect(client.update(key, () => ({ price }))).rejects.toThrow("use a number or a string");
+});
+
+test("an option of the wrong type gets its own advice", async () => {
+  const loose: any = new Client(url, { fetch: () => expect.unreachable() });
+  const { Duration, Now } = (globalThis as any).Temporal;
+  const ttlSeconds = Duration.from({ minutes: 1 });
+  for (const call of [
+    () => loose.put("k", 1, { ttlSeconds }),
+    () => loose.increment("k", 1, { ttlSeconds }),
+    () => loose.expire("k", ttlSeconds),
+    () => loose.batch([{ op: "put", key: "k", value: 1, ttlSeconds }]),
+  ]) {
+    await expect(call()).rejects.toThrow('ttlSeconds must be a number, not Temporal.Duration: use duration.total("s');
+  }
+  await expect(loose.increment("k", 1, { ttlSeconds: Infinity })).rejects.toThrow("ttlSeconds must be a finite");
+  await expect(loose.put("k", 1, { expiresAt: Now.instant() })).rejects.toThrow("use new Date(");
+});
+
+test("a request that fetch refuses is not applied, and is not retried", async () => {
+  const cause = Object.assign(new Error("invalid onError method"), { code: "UND_ERR_INVALID_ARG" });
+  let calls = 0;
+  const refuse = () => (calls++, Promise.reject(new TypeError("fetch failed", { cause })));
+  for (const client of [new Client(url, { fetch: refuse }), new Client("http://127.0.0.1:6000")]) {
+    await expect(client.put("k", 1)).rejects.toMatchObject({ name: "RequestError", outcome: "not-applied" });
+  }
+  expect(calls).toBe(1);
 });
