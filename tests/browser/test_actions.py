@@ -89,6 +89,33 @@ def test_a_failure_reaches_a_user_who_has_moved_on(draft: Console, client: Clien
     expect(draft.alert).to_contain_text("Your change was not made.")
 
 
+def test_a_failure_at_the_top_stays_until_it_is_closed(draft: Console, key: str) -> None:
+    """The user is busy elsewhere, and their next click must not remove the message."""
+    held = []
+    draft.page.route("**/raw*", lambda route: held.append(route), times=1)
+    draft.press("Save")
+    draft.open("status")
+    expect(draft.verdict).to_be_visible()
+    held[0].fulfill(status=500, json={"title": "Broken"})
+    expect(draft.alert).to_contain_text(f"Saving {key}")
+
+    draft.open("settings")
+    expect(draft.page.get_by_role("table", name="Limits")).to_be_visible()
+    expect(draft.alert).to_contain_text("Broken")
+    draft.press("Close message")
+    expect(draft.alert).to_have_count(0)
+
+
+def test_a_waiting_action_does_not_wipe_a_result(draft: Console, key: str) -> None:
+    """Its progress appears beside the result of the action before it."""
+    with draft.delay_requests("DELETE"):
+        with draft.delay_requests("PUT"):
+            draft.press("Save")
+            draft.delete()
+        expect(draft.result).to_have_text(f"Saved {key}. Deleting…")
+    expect(draft.result).to_have_text(f"Deleted {key}.")
+
+
 def test_a_second_deletion_in_the_tree_is_refused_aloud(console: Console, client: Client, key: str) -> None:
     """The refusal ends with the first deletion, and the selection stays."""
     client.put_many({f"{key}/{name}": 1 for name in "ab"}, ack="stored")

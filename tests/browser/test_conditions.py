@@ -129,3 +129,18 @@ def test_a_long_version_has_the_time_of_its_write_and_fits_a_phone(console: Cons
     expect(console.get_property("Modified")).to_contain_text("2025")
     expect(console.get_property("Version")).to_contain_text(version)
     assert console.page.evaluate("document.documentElement.scrollWidth") <= 320
+
+
+def test_the_conflict_of_a_delete_shows_no_edit(console: Console, client: Client, key: str) -> None:
+    """It shows what the other user has changed."""
+    client.put(key, "first")
+    console.read(key, "first")
+    console.choose("Delete")
+    client.put(key, "theirs")
+    console.confirm("Delete")
+    expect(console.alert.get_by_role("deletion")).to_have_text('"first"')
+    expect(console.alert.get_by_role("insertion")).to_have_text('"theirs"')
+    expect(console.alert).not_to_contain_text("yours")
+    console.press("Keep the key")
+    console.expect_value("theirs")
+    expect(console.alert).to_have_count(0)

@@ -142,20 +142,23 @@ def test_an_export_is_a_snapshot(console: Console, client: Client, key: str) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("status", "kind", "result"), [(501, "unsupported", "It is not a snapshot"), (410, "cursor-expired", "No file")]
-)
-def test_an_export_says_if_it_is_no_snapshot(
-    console: Console, client: Client, key: str, status: int, kind: str, result: str
+@pytest.mark.parametrize(("status", "kind"), [(404, ""), (501, "unsupported"), (410, "cursor-expired")])
+def test_an_export_is_a_snapshot_unless_the_user_waives_that(
+    console: Console, client: Client, key: str, status: int, kind: str
 ) -> None:
-    """A store without a change log is still exported. A gap in the log stops the export."""
+    """A proxy hides the feed, the store has no change log, or the log has a gap."""
     client.put(f"{key}/a", 1, ack="stored")
-    problem = UNREADABLE | {"type": f"/problems/{kind}", "status": status}
-    requests = re.compile(r"/changes\?" if status == 501 else r"/changes\?.*values=true")
+    problem = UNREADABLE | {"type": kind and f"/problems/{kind}", "status": status}
+    requests = re.compile(r"/changes\?.*values=true" if status == 410 else r"/changes\?")
     console.page.route(requests, lambda route: route.fulfill(status=status, json=problem))
     console.open(f"keys?prefix={key}/")
     console.press("Export these keys")
-    expect(console.result).to_contain_text(result)
+    expect(console.result).to_contain_text("No file was saved")
+
+    with console.page.expect_download() as download:
+        console.press("Export without a snapshot")
+    assert json.loads(download.value.path().read_bytes())["key"] == f"{key}/a"
+    expect(console.alert).to_have_count(0)
 
 
 @pytest.mark.slow
@@ -163,16 +166,18 @@ def test_an_export_says_if_it_is_no_snapshot(
 def test_an_export_names_the_values_that_it_lacks(
     console: Console, client: Client, key: str, status: int, kind: str
 ) -> None:
-    """An unreadable value, or a key above a lowered limit, costs only that key."""
+    """An unreadable value, or a key above a lowered limit, costs only that key, if the user accepts that loss."""
     problem = UNREADABLE | {"type": f"/problems/{kind}", "status": status}
     client.batch([Put(f"{key}/{name}", 1) for name in "abc"], ack="stored")
     console.page.route(
         re.compile(r"/keys\?.*values=true|%2Fb$"), lambda route: route.fulfill(status=status, json=problem)
     )
     console.open(f"keys?prefix={key}/")
-    with console.page.expect_download() as download:
-        console.press("Export these keys")
+    console.press("Export these keys")
+    expect(console.alert).to_contain_text("No file was saved")
     expect(console.alert.get_by_role("listitem")).to_have_text([f"{key}/b"])
+    with console.page.expect_download() as download:
+        console.press("Save the other 2 keys")
     assert download.value.suggested_filename.endswith(".incomplete.jsonl")
     lines = download.value.path().read_bytes().splitlines()
     assert [json.loads(line)["key"] for line in lines] == [f"{key}/a", f"{key}/c"]

@@ -169,6 +169,7 @@ def test_a_lost_replacement_is_finished_and_undone(console: Console, client: Cli
     client.put_many({key: "source", f"{key}2": "replaced"}, ack="stored")
     console.read(key, "source")
     console.copy_key(action, f"{key}2")
+    expect(console.alert).to_contain_text("already exists")
     with console.lose_responses(is_offline=True):
         console.press("Replace that key")
         expect_doubt(console)
@@ -194,3 +195,14 @@ def test_a_second_restore_is_no_conflict(console: Console, client: Client, key: 
     console.press("Restore")
     expect(console.result).to_contain_text("Restored")
     console.expect_value("first")
+
+
+def test_the_undo_of_a_deletion_that_never_arrived_restores_nothing(console: Console, client: Client, key: str) -> None:
+    """The request was lost, and not its response."""
+    client.put(key, "first", ack="stored")
+    console.read(key, "first")
+    console.page.route("**/kv?*", lambda route: route.abort())
+    console.delete()
+    expect(console.result).to_contain_text("may have been deleted")
+    console.press("Undo")
+    expect(console.result).to_have_text("There is nothing to undo, because the change was not made.")

@@ -74,6 +74,7 @@ def test_a_syntax_error_stays_until_it_is_corrected(console: Console, key: str, 
     console.edit_as("JSON")
     save_in_vain(console, "not valid JSON")
     console.file.set_input_files({"name": "a.json", "mimeType": "application/json", "buffer": b"[]"})
+    console.confirm("Discard changes")
     expect(console.alert).to_be_hidden()
 
 

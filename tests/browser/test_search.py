@@ -145,3 +145,17 @@ def test_patterns_select_the_same_names_as_in_kvctl(console: Console) -> None:
     for pattern, found in zip(patterns, console.page.evaluate(FILTER_NAMES, [patterns, names]), strict=True):
         assert found == list(filter(compile_glob(pattern).fullmatch, names)), pattern
     assert console.page.evaluate(FILTER_NAMES, [["*a" * 20 + "b"], ["a" * 65_536]]) == [[]]
+
+
+@pytest.mark.slow
+def test_a_finished_search_offers_the_matches_that_it_has_no_room_for(
+    console: Console, client: Client, key: str
+) -> None:
+    """The keys are written after the search has ended."""
+    fill(console, client, key, ["x"])
+    console.search("x")
+    expect(console.search_status).to_have_text("1 key found, 1 searched")
+    client.put_many({f"{key}/{number:03}x": 1 for number in range(149)}, ack="stored")
+    expect(console.search_status).to_have_text("More keys match than these 100")
+    console.press("Continue")
+    expect(console.search_status).to_have_text("150 keys found, 150 searched")

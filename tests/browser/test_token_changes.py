@@ -66,13 +66,12 @@ def test_signing_out_asks_about_an_edit_and_leaves_nothing(
     """A user who keeps editing also keeps the token."""
     console = open_salaries(open_console, api, create_writer(api, name))
     console.enter_value("my-edit")
-    for button in ("Token", "Remove token", "Keep editing"):
+    for button in ("Token", "Sign out", "Keep editing"):
         console.press(button)
     console.expect_value("my-edit")
     expect(console.page.get_by_role("banner")).to_contain_text(name)
 
-    console.press("Token")
-    console.press("Remove token")
+    console.press("Sign out")
     with console.page.expect_event("load"):
         console.confirm("Discard changes")
     console.enter_token(create_writer(api, f"{name}-shop", "shop/"))
@@ -97,6 +96,8 @@ def test_the_next_token_sees_only_its_own_keys(
         expect(console.page.get_by_role("banner")).to_contain_text("revoked")
         console.open_key(KEY) if way == "prompt" else console.page.reload()
     console.enter_token(create_writer(api, f"{name}-shop", "shop/"))
+    if way != "reload":
+        console.confirm("Discard changes")
     expect_only_the_shop(console)
     expect(console.button("Undo")).to_have_count(0)
 
@@ -161,3 +162,19 @@ def test_a_phone_says_that_a_token_may_only_read(open_console: ConsoleFactory, a
     """A long name does not push the notice off the screen."""
     console = open_salaries(open_console, api, create_token(api, name + "x" * 60), **PHONE)
     expect(console.page.get_by_text("(read-only)")).to_be_in_viewport(ratio=1)
+
+
+@pytest.mark.slow
+def test_another_token_does_not_discard_an_undo_unasked(
+    open_console: ConsoleFactory, api: httpx.Client, name: str
+) -> None:
+    """The page has the only copy of the value."""
+    console = open_salaries(open_console, api, create_writer(api, name))
+    console.delete()
+    expect(console.button("Undo")).to_be_visible()
+    console.press("Token")
+    console.enter_token(OPERATOR)
+    expect(console.dialog("Discard changes")).to_contain_text(f"Undo: Deleted {KEY}.")
+    console.dialog("Discard changes").get_by_role("button", name="Cancel").click()
+    console.press("Undo")
+    expect(console.result).to_have_text("Restored 1 key.")

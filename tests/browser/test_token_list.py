@@ -211,6 +211,9 @@ def test_a_new_token_is_not_dismissed_by_accident(open_console: ConsoleFactory, 
     result.get_by_text("kvc_").click()
     console.page.keyboard.press("Escape")
     expect(result).to_contain_text("To close, press “Done”.")
+    for _ in range(3):
+        console.page.keyboard.press("Escape")
+        expect(result.get_by_text("kvc_")).to_be_visible()
     console.press("Done")
     expect(console.page.get_by_role("dialog")).to_have_count(0)
 
@@ -333,3 +336,37 @@ def test_an_edit_removes_the_error_of_a_token_dialog(open_console: ConsoleFactor
     expect(console.alert).to_be_visible()
     dialog.get_by_label("Name").fill("another")
     expect(console.alert).to_be_hidden()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edit", ["name", "prefix", "reopen"])
+def test_the_form_can_be_edited_after_a_lost_response(
+    open_console: ConsoleFactory, api: httpx.Client, edit: str
+) -> None:
+    """The token of the first attempt, which nobody knows, neither blocks the second attempt nor stays behind."""
+    name = f"lost-{edit}"
+    console = log_in(open_console, api)
+    dialog = console.fill_new_token(name, "a/")
+    with console.lose_responses():
+        console.press("Create token")
+        expect(console.alert).to_contain_text("may have been created")
+
+    if edit == "reopen":
+        console.press("Cancel")
+        console.fill_new_token(name, "a/")
+    dialog.get_by_label("Name").fill(f"{name}-2" if edit == "name" else name)
+    dialog.get_by_label("Prefixes").fill("b/")
+    assert api.get("/whoami", headers=authorize(submit(console))).json()["data"]["prefixes"] == ["b/"]
+    assert sum(token["name"].startswith(name) for token in api.get("/admin/tokens").json()["data"]) == 1
+
+
+@pytest.mark.slow
+def test_a_failed_listing_does_not_hide_a_doubtful_revocation(open_console: ConsoleFactory, api: httpx.Client) -> None:
+    """The connection is lost during the revocation, so the listing after it fails too."""
+    create_token(api, "doubtful")
+    console = log_in(open_console, api)
+    console.press("Revoke doubtful")
+    with console.lose_responses(is_offline=True):
+        console.confirm("Revoke")
+        expect(console.page.get_by_role("table", name="Tokens")).to_be_hidden()
+        expect(console.alert).to_contain_text("may have been made")

@@ -158,8 +158,7 @@ def test_a_token_stays_in_its_tab_until_it_is_removed(auth_console: Console) -> 
     expect(other.dialog("Token")).to_be_visible()
     other.page.close()
 
-    auth_console.press("Token")
-    auth_console.press("Remove token")
+    auth_console.press("Sign out")
     assert ADMIN not in auth_console.page.evaluate("JSON.stringify({...sessionStorage})")
     expect(auth_console.dialog("Token")).to_be_visible()
 

@@ -96,3 +96,14 @@ def test_times_follow_the_clock_of_the_node(console: Console, client: Client, ke
     delete_folder(console, client, key)
     console.open("deletions")
     expect(console.page.get_by_role("row").filter(has_text=f"{key}/a/")).to_contain_text("in 23 hours")
+
+
+@pytest.mark.slow
+def test_a_skipped_undo_offers_its_value(console: Console, client: Client, key: str) -> None:
+    """The page has the only copy of that value."""
+    delete_key(console, client, key)
+    client.put(key, "new", ack="stored")
+    console.press("Undo")
+    with console.page.expect_download() as download:
+        console.press("Download 1 old value")
+    assert download.value.path().read_bytes() == b'"old"'

@@ -90,3 +90,44 @@ def test_what_is_typed_during_a_save_is_still_unsaved(console: Console, client: 
     assert console.page.evaluate(BLOCKS_UNLOAD)
     console.save()
     assert get_text(client, key) == '"and more"'
+
+
+def test_the_name_of_a_new_key_is_an_edit(console: Console, client: Client, key: str) -> None:
+    """A search leaves it alone, and opening another key asks first."""
+    client.put(key, "a")
+    console.page.get_by_role("link", name="New key").click()
+    console.key.fill("a/long/name")
+    console.search(key)
+    console.item(key).wait_for()
+    expect(console.key).to_have_value("a/long/name")
+    console.item(key).click()
+    keep_editing(console)
+    expect(console.key).to_have_value("a/long/name")
+
+
+def test_an_upload_asks_before_it_replaces_an_edit(console: Console, client: Client, key: str) -> None:
+    """Ctrl+Z could not bring the edit back."""
+    client.put(key, "a")
+    console.read(key, "a")
+    console.enter_value("mine")
+    console.file.set_input_files(FILE)
+    keep_editing(console)
+    console.expect_value("mine")
+
+
+def test_the_browser_asks_before_it_drops_an_undo_or_running_work(console: Console, client: Client, key: str) -> None:
+    """It stops asking when both are gone."""
+    client.put_many({f"{key}/a": "a", f"{key}/b": "b"}, ack="stored")
+    console.read(f"{key}/a", "a")
+    console.delete()
+    expect(console.button("Undo")).to_be_visible()
+    assert console.page.evaluate(BLOCKS_UNLOAD)
+    console.press("Dismiss")
+    assert not console.page.evaluate(BLOCKS_UNLOAD)
+
+    console.page.route("**/keys?*values=true*", lambda _: None)
+    console.press("Export all keys")
+    assert console.page.evaluate(BLOCKS_UNLOAD)
+    console.press("Stop export")
+    expect(console.result).to_contain_text("No file was saved")
+    assert not console.page.evaluate(BLOCKS_UNLOAD)

@@ -337,6 +337,7 @@ def test_a_save_asks_before_it_changes_the_media_type(console: Console, client: 
         console.media_type.fill("")
     elif cause == "upload":
         console.file.set_input_files({"name": "a.csv", "mimeType": "text/csv", "buffer": b"3"})
+        console.confirm("Discard changes")
         console.expect_value("3")
     else:
         client.put(key, 4)

@@ -2,7 +2,7 @@
  * Actions that must not overlap, such as two saves of one key. A later action waits for its turn, so none is dropped.
  */
 
-import { hideResult, showResult } from "./notices.js";
+import { runTask } from "./notices.js";
 
 /** An action that ends sooner shows only its result, so that the page does not flicker. */
 const PROGRESS_DELAY_MS = 400;
@@ -25,16 +25,16 @@ export class ActionQueue {
    * @returns {Promise<T>}
    */
   add(progress, action) {
-    const run = async () => {
-      const timer = setTimeout(() => showResult(progress), PROGRESS_DELAY_MS);
-      try {
-        return await action();
-      } finally {
-        clearTimeout(timer);
-        hideResult(progress);
-        this.#count -= 1;
-      }
-    };
+    const run = () =>
+      runTask(progress, async (showProgress) => {
+        const timer = setTimeout(() => showProgress(progress), PROGRESS_DELAY_MS);
+        try {
+          return await action();
+        } finally {
+          clearTimeout(timer);
+          this.#count -= 1;
+        }
+      });
     this.#count += 1;
     this.#last = this.#last.then(run, run);
     return this.#last;

@@ -102,6 +102,7 @@ function showCaller() {
   const state = isRefused ? "(expired or revoked)" : isReadOnly ? "(read-only)" : "";
   setText(byId("caller-name"), currentToken() ? caller.name : "");
   setText(byId("caller-state"), currentToken() && state && ` ${state}`);
+  byId("sign-out").hidden = !currentToken();
   byId("caller-state").classList.toggle("down", isRefused);
 }
 

@@ -1,5 +1,5 @@
 /**
- * What differs between the user's edit and the entry that somebody else has written in the meantime.
+ * What differs between what the user has edited or seen, and the entry that somebody else has written in the meantime.
  */
 
 import { renderDiff, splitLines } from "./diff.js";
@@ -17,29 +17,42 @@ import { hexDump } from "./value.js";
  * @returns {Promise<import("./elements.js").Child[]>}
  */
 export async function renderConflict(stored, edited, shownExpiry) {
-  const expiry = stored.expires_at === null ? "never expires" : `expires on ${formatDateTime(new Date(stored.expires_at))}`;
-  return [
-    stored.media_type === edited.mediaType ? null : `The stored media type is “${stored.media_type}”.`,
-    stored.expires_at === shownExpiry ? null : `The stored key ${expiry}.`,
-    ...(await renderValues(stored, edited)),
-  ];
+  const [theirs, mine] = [splitLines(stored.value, stored.media_type), splitLines(edited.value, edited.mediaType)];
+  const sizes = `The stored value has ${formatBytes(stored.value.length)}, and yours has ${formatBytes(edited.value.length)}.`;
+  const rows = theirs && renderDiff(theirs, mine ?? []);
+  return render(stored, edited.mediaType, shownExpiry, rows, rows ? "Lines with − are stored now. Lines with + are yours." : sizes);
+}
+
+/**
+ * Return the paragraphs that show what has happened to an entry since the user saw it.
+ *
+ * @param {import("./entries.js").Entry} seen
+ * @param {import("./entries.js").Entry} stored
+ */
+export function renderChange(seen, stored) {
+  const [before, after] = [seen, stored].map((entry) => splitLines(entry.value, entry.media_type));
+  const sizes = `The value had ${formatBytes(seen.value.length)}, and has ${formatBytes(stored.value.length)} now.`;
+  const rows = after && renderDiff(before ?? [], after);
+  return render(stored, seen.media_type, seen.expires_at, rows, rows ? "You saw the lines with −. Lines with + are stored now." : sizes);
 }
 
 /**
  * @param {import("./entries.js").Entry} stored
- * @param {import("./valuefield.js").EditedValue} edited
+ * @param {string} shownType
+ * @param {string | null} shownExpiry
+ * @param {Element[] | null} rows null if the stored value is not text
+ * @param {string} caption
  */
-async function renderValues({ value, media_type: mediaType }, edited) {
+async function render({ value, media_type: mediaType, expires_at: expiresAt }, shownType, shownExpiry, rows, caption) {
+  const expiry = expiresAt === null ? "never expires" : `expires on ${formatDateTime(new Date(expiresAt))}`;
+  const properties = [
+    mediaType === shownType ? null : `The stored media type is “${mediaType}”.`,
+    expiresAt === shownExpiry ? null : `The stored key ${expiry}.`,
+  ];
   const image = await loadImage(value, mediaType);
-  const [theirs, mine] = [splitLines(value, mediaType), splitLines(edited.value, edited.mediaType)];
-  if (theirs === null) {
-    const sizes = `The stored value has ${formatBytes(value.length)}, and yours has ${formatBytes(edited.value.length)}.`;
-    return [sizes, image ?? createPane(element("div", {}, hexDump(value)))];
-  }
-
-  const rows = renderDiff(theirs, mine ?? []);
-  if (rows.length === 0) return ["No line of the value differs."];
-  return [image, element("p", { class: "note" }, "Lines with − are stored now. Lines with + are yours."), createPane(...rows)];
+  if (rows === null) return [...properties, caption, image ?? createPane(element("div", {}, hexDump(value)))];
+  if (rows.length === 0) return [...properties, "No line of the value differs."];
+  return [...properties, image, element("p", { class: "note" }, caption), createPane(...rows)];
 }
 
 /** @param {...Element} rows */

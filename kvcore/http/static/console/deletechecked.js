@@ -6,10 +6,10 @@ import { Problem } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { closeIfDeleted } from "./editor.js";
 import { button, byId, element } from "./elements.js";
-import { VALUES_TIMEOUT_MS, deleteEntry, deletePrefix, keepsDeletions, readEntry } from "./entries.js";
+import { FROM_STORE, VALUES_TIMEOUT_MS, deleteEntry, deletePrefix, keepsDeletions, readEntry } from "./entries.js";
 import { countKeys, findKey } from "./folders.js";
 import { formatCount, formatKey } from "./format.js";
-import { clearNotices, formatProblem, hideErrorWhen, hideObsoleteErrors, showActionError, showError, showResult } from "./notices.js";
+import { clearNotices, formatProblem, hideErrorWhen, hideObsoleteErrors, runTask, showActionError, showError } from "./notices.js";
 import { describeChange } from "./ownchanges.js";
 import { findPartlyChecked, getChecked, removeFolder, updateTree } from "./tree.js";
 import { offerUndo } from "./undo.js";
@@ -25,24 +25,29 @@ const LOCAL_STATUSES = [400, 403, 409, 412, 422];
 const PASSING_PROBLEMS = ["/problems/unavailable", "/problems/overloaded", "/problems/rate-limited"];
 
 /** @typedef {(count: number, part?: Deleted | null) => void} AddDeleted counts keys; `part` can restore them */
+/** @typedef {{withoutUndo?: boolean, ignoresChanges?: boolean}} Waivers the protections that the user has given up */
 
 /** A key or folder was not deleted, for a reason that does not concern the others. */
 class Refusal extends Error {
   /**
    * @param {string} reason
-   * @param {boolean} lacksUndo the deletion is possible, but could not be undone
+   * @param {Waivers} needs what would make the deletion possible
    */
-  constructor(reason, lacksUndo = false) {
+  constructor(reason, needs) {
     super(reason);
-    this.lacksUndo = lacksUndo;
+    this.needs = needs;
   }
 }
 
 /** @type {"idle" | "asking" | "deleting"} */
 let state = "idle";
 
-/** Ask for a confirmation, delete, and show the result. What is not deleted stays checked. */
-export async function deleteChecked(canUndo = true) {
+/**
+ * Ask for a confirmation, delete, and show the result. What is not deleted stays checked.
+ *
+ * @param {Waivers} waivers
+ */
+export async function deleteChecked(waivers = {}) {
   const targets = getChecked();
   if (state === "deleting") return refuseSecondDeletion();
   if (state === "asking" || targets.length === 0) return; // the question is about to appear
@@ -53,13 +58,14 @@ export async function deleteChecked(canUndo = true) {
     const hasFolders = targets.some(({ version }) => version === null);
     const [{ names, total }, isKept] = await Promise.all([
       describe(targets),
-      canUndo && (!hasFolders || keepsDeletions()),
+      !waivers.withoutUndo && (!hasFolders || keepsDeletions()),
     ]);
-    const question = [formatQuestion(targets), total, isKept ? "" : "You cannot undo this."].join(" ").trim();
+    const warnings = [waivers.ignoresChanges && "This includes values that you have not seen.", !isKept && "You cannot undo this."];
+    const question = [formatQuestion(targets), total, ...warnings].filter(Boolean).join(" ");
     if (!(await confirmAction("Delete", question, { names }))) return;
     clearNotices();
     state = "deleting";
-    await deleteAll(targets, canUndo);
+    await runTask("Deleting…", (showProgress) => deleteAll(targets, waivers, showProgress));
   } finally {
     state = "idle";
     hideObsoleteErrors();
@@ -130,31 +136,34 @@ function formatQuestion(targets) {
 
 /**
  * @param {Checked[]} targets
- * @param {boolean} canUndo
+ * @param {Waivers} waivers
+ * @param {(text: string) => void} showProgress
  */
-async function deleteAll(targets, canUndo) {
+async function deleteAll(targets, waivers, showProgress) {
   /** @type {string[]} */
   const failures = [];
   /** @type {Set<Deleted>} */
   const kept = new Set();
-  let [deleted, unkept, tried, lacksUndo, isUncertain] = [0, 0, 0, false, false];
+  /** @type {Waivers} */
+  const needs = {};
+  let [deleted, unkept, tried, isUncertain] = [0, 0, 0, false];
   /** @type {AddDeleted} */
   const addDeleted = (count, part = null) => {
     deleted += count;
     if (part === null) unkept += count;
     else kept.add(part);
-    showResult(`Deleting… ${formatCount(deleted, "key")} so far.`);
+    showProgress(`Deleting… ${formatCount(deleted, "key")} so far.`);
   };
   addDeleted(0);
   for (const { name, version } of targets) {
     tried += 1;
     try {
-      if (version === null) await deleteFolder(name, canUndo, addDeleted);
-      else await deleteKey(name, version, canUndo, addDeleted);
+      if (version === null) await deleteFolder(name, !waivers.withoutUndo, addDeleted);
+      else await deleteKey(name, version, waivers, addDeleted);
     } catch (error) {
       if (!(error instanceof Problem || error instanceof Refusal)) throw error;
       failures.push(`${formatKey(name)}: ${error instanceof Problem ? formatProblem(error) : error.message}`);
-      lacksUndo ||= error.lacksUndo;
+      Object.assign(needs, error.needs);
       isUncertain ||= error.isUncertain;
       if (error instanceof Problem && !LOCAL_STATUSES.includes(error.status)) break;
     }
@@ -162,7 +171,7 @@ async function deleteAll(targets, canUndo) {
   const hasResult = deleted > 0 || kept.size > 0 || failures.length === 0;
   const remark = unkept > 0 && kept.size > 0 ? ` “Undo” cannot restore ${unkept.toLocaleString("en")} of them.` : "";
   offerUndo(hasResult ? formatResult(deleted, isUncertain) + remark : "", [...kept]);
-  if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, lacksUndo);
+  if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, waivers, needs);
 }
 
 /**
@@ -175,22 +184,23 @@ function formatResult(deleted, isUncertain) {
 }
 
 /**
- * Delete the version that the user has seen. A key that was gone already does not count.
+ * Delete the version that the user has seen, unless the user ignores changes. A key that was gone already does not count.
  *
  * @param {string} key
  * @param {string} version
- * @param {boolean} canUndo
+ * @param {Waivers} waivers
  * @param {AddDeleted} addDeleted
  */
-async function deleteKey(key, version, canUndo, addDeleted) {
-  const entry = await readEntry(key, { minVersion: version, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
-    if (!canUndo) return null;
+async function deleteKey(key, version, { withoutUndo, ignoresChanges }, addDeleted) {
+  const freshness = ignoresChanges ? { headers: FROM_STORE } : { minVersion: version };
+  const entry = await readEntry(key, { ...freshness, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
+    if (withoutUndo) return null;
     if (error.status === 0 || error.status === 401 || PASSING_PROBLEMS.includes(error.type)) throw error; // as the rest would
-    throw new Refusal(`The console cannot read the value to keep it for an undo. ${formatProblem(error)}`, true);
+    throw new Refusal(`The console cannot read the value to keep it for an undo. ${formatProblem(error)}`, { withoutUndo: true });
   });
-  const removal = entry?.version === version ? { entry } : null;
+  const removal = entry !== null && (ignoresChanges || entry.version === version) ? { entry } : null;
   try {
-    await deleteEntry(key, { version });
+    await deleteEntry(key, ignoresChanges ? { exists: true } : { version });
     addDeleted(1, removal);
   } catch (error) {
     if (error.isUncertain) addDeleted(0, removal);
@@ -198,7 +208,7 @@ async function deleteKey(key, version, canUndo, addDeleted) {
     const metadata = await findKey(key);
     if (metadata !== null) {
       updateTree(key, metadata);
-      throw new Refusal(describeChange(key, metadata));
+      throw new Refusal(describeChange(key, metadata), { ignoresChanges: true });
     }
   }
   updateTree(key, null);
@@ -216,7 +226,7 @@ async function deleteFolder(prefix, canUndo, addDeleted) {
   } catch (error) {
     if (error.isUncertain && canUndo) error.advice = "Some keys may have been deleted. You can restore them in “Deletions”, or try again.";
     if (error.type !== "/problems/history-full") throw error;
-    throw new Refusal(`The node has no room to keep ${error.isUncertain ? "the rest of " : ""}these keys for an undo.`, true);
+    throw new Refusal(`The node has no room to keep ${error.isUncertain ? "the rest of " : ""}these keys for an undo.`, { withoutUndo: true });
   }
   removeFolder(prefix);
   closeIfDeleted((openKey) => openKey.startsWith(prefix));
@@ -226,9 +236,12 @@ async function deleteFolder(prefix, canUndo, addDeleted) {
  * @param {string[]} failures
  * @param {number} skipped how many were not tried
  * @param {number} total
- * @param {boolean} lacksUndo something was not deleted, because that could not be undone
+ * @param {Waivers} waivers of this attempt
+ * @param {Waivers} needs what the next attempt would have to give up too
  */
-function showFailures(failures, skipped, total, lacksUndo) {
+function showFailures(failures, skipped, total, waivers, needs) {
+  const offer = (/** @type {string} */ label, /** @type {keyof Waivers} */ waiver) =>
+    needs[waiver] ? button(label, () => void deleteChecked({ ...waivers, [waiver]: true }), { class: "danger" }) : null;
   const lines = failures.slice(0, MAX_LISTED_FAILURES);
   if (failures.length > lines.length) lines.push(`${failures.length - lines.length} more failed.`);
   if (skipped > 0) lines.push(`The console did not try the remaining ${skipped}.`);
@@ -237,6 +250,7 @@ function showFailures(failures, skipped, total, lacksUndo) {
     "Deleting the selected keys",
     `Could not delete ${failures.length + skipped} of ${total}. What is left stays selected.`,
     element("ul", {}, ...lines.map((line) => element("li", {}, line))),
-    lacksUndo ? button("Delete without undo", () => void deleteChecked(false), { class: "danger" }) : null,
+    offer("Delete without undo", "withoutUndo"),
+    offer("Delete anyway", "ignoresChanges"),
   );
 }

@@ -76,7 +76,7 @@ async function load(isBackground) {
 
   // The alert also has the report of an undo, which a listing must neither replace nor remove.
   const isFailure = result instanceof Error;
-  if (isFailure && (!isBackground || byId("deletions-alert").hidden)) {
+  if (isFailure && byId("deletions-alert").hidden) {
     showError("deletions-alert", result);
     hideErrorWhen("deletions-alert", () => !hasFailed);
   }

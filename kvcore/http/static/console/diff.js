@@ -9,7 +9,8 @@ import { decode, isJsonType } from "./value.js";
 
 const CONTEXT_LINES = 3;
 const PAGE_ROWS = 1000;
-const MAX_INDENTED_CHARACTERS = 2 << 20;
+/** A browser needs seconds to lay out one very long line, so such a line becomes pieces that are laid out when they are seen. */
+const PIECE = /.{1,4000}/gsu;
 /** The most pairs of lines to compare. If two texts have more, their differing parts are shown as replaced. */
 const MAX_PAIRS = 4_000_000;
 /** The element, the sign, and the word for screen readers. */
@@ -28,22 +29,7 @@ export function splitLines(value, mediaType) {
   const text = decode(value, mediaType)?.text;
   if (text === undefined) return null;
   if (!isJsonType(mediaType) || !isJson(text)) return text.split("\n");
-  return isJsonString(text) ? text.trim().split(/(?<=\\n)/) : tryIndent(text).split("\n");
-}
-
-/**
- * Indent JSON, unless it is nested so deeply that it would become huge.
- *
- * @param {string} text
- */
-function tryIndent(text) {
-  try {
-    const indented = indentJson(text);
-    return indented.length <= MAX_INDENTED_CHARACTERS ? indented : text;
-  } catch {
-    // The indented text would exceed the maximum length of a string.
-    return text;
-  }
+  return isJsonString(text) ? text.trim().split(/(?<=\\n)/) : indentJson(text).split("\n");
 }
 
 /**
@@ -140,12 +126,13 @@ function renderRow({ kind, text, count }) {
   if (kind === "gap") return renderGap(count, "unchanged");
 
   const [name, sign, word] = MARKS[kind];
+  const pieces = formatLine(text).match(PIECE) ?? [];
   return element(
     "div",
     { class: kind },
     element("span", { "aria-hidden": "true" }, sign),
     element("span", { class: "visually-hidden" }, word),
-    element(name, {}, formatLine(text)),
+    element(name, {}, ...(pieces.length > 1 ? pieces.map((piece) => element("span", { class: "piece" }, piece)) : pieces)),
   );
 }
 

@@ -7,10 +7,10 @@ import { buildKeysUrl } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
 import { adviseOtherToken, explainReadOnly, hasScope, isOutsidePrefixes, mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
-import { renderConflict } from "./conflict.js";
+import { renderChange, renderConflict } from "./conflict.js";
 import { copy, download } from "./copy.js";
-import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
-import { FROM_STORE, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
+import { button, byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
+import { FROM_STORE, VALUES_TIMEOUT_MS, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
 import { getActiveLayer } from "./focus.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
@@ -58,6 +58,8 @@ import {
  */
 
 const BUSY_POLL_MS = 50;
+/** If others write a key twice within this time, it would probably change again while the user reads about a conflict. */
+const RESTLESS_MS = 10_000;
 /** The node refuses a name, a value, a media type or a time to live with these statuses. */
 const REFUSAL_STATUSES = [400, 403, 413, 414, 415, 422];
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
@@ -92,6 +94,10 @@ let lostSaves = [];
 let openedKey = null;
 /** The entry that somebody else wrote during the edit; null: deleted. @type {Entry | null} */
 let remoteEntry = null;
+/** The last two versions that others have given the open key. @type {string[]} */
+let remoteVersions = [];
+/** The name with which the form for a new key has begun. */
+let suggestedName = "";
 /**
  * Called after a key was written or deleted. `metadata` is null for a deleted key. `isShown` is true if the user has
  * not opened another key in the meantime.
@@ -136,10 +142,11 @@ export function startEditor(callback) {
     () => void copy(curlCommand(currentKey()), "a curl command that reads the key"),
   );
   byId("download").addEventListener("click", () => download(new Blob([getEditedValue().value]), currentKey()));
+  byId("replace").addEventListener("click", () => void confirmReplace(new Uint8Array(), "text/plain"));
   byId("choose-file").addEventListener("click", () => byId("upload").click());
   byId("upload").addEventListener("change", () => void upload());
   addEventListener("beforeunload", (event) => {
-    if (isUnsaved()) event.preventDefault();
+    if (isUnsaved() && !document.body.hidden) event.preventDefault(); // a change of token asks, and then hides the page
   });
   addEventListener("keydown", (event) => {
     if (event.key.toLowerCase() !== "s" || !(event.ctrlKey || event.metaKey) || byId("view-keys").hidden || form.hidden)
@@ -155,14 +162,17 @@ export function startEditor(callback) {
  * @param {string} key
  */
 export async function openKey(key) {
-  if (current !== null && current !== "new" && current.key === key && isUnsaved()) return true;
   loadSequence += 1;
+  if (current?.key === key && isUnsaved()) return true;
   const sequence = loadSequence;
   clearNotices();
   const result = await readEntry(key).catch((error) => error);
   if (sequence !== loadSequence) return true;
+  // A search or a visit to another view opens the same key again, and the user keeps their place in its value.
+  const isShown = current?.key === key;
+  if (isShown && (isUnsaved() || current.version === result?.version)) return true;
   if (!(await confirmDiscard())) return false;
-  show(result instanceof Error ? null : result);
+  show(result instanceof Error ? null : result, isShown);
   openedKey = key;
   if (result instanceof Error)
     showError(
@@ -187,12 +197,12 @@ function showMissing(key, message = "does not exist") {
  * @param {string} name the beginning of its name
  */
 export async function startNewKey(name) {
-  if (current === "new" && isUnsaved()) return true;
-  if (!hasScope("write")) return closeEditor();
   loadSequence += 1;
+  if (current === "new" && (isUnsaved() || name === suggestedName)) return true;
+  if (!hasScope("write")) return closeEditor();
   if (!(await confirmDiscard())) return false;
   show("new");
-  keyField.value = name;
+  keyField.value = suggestedName = name;
   keyField.focus();
   if (isOutsidePrefixes(name)) {
     showError("key-alert", explainReadOnly(name), adviseOtherToken());
@@ -225,6 +235,7 @@ export function closeIfDeleted(isDeleted) {
 /** @param {Entry | "new" | null} entry */
 function show(entry, isUpdate = false) {
   openedKey = null;
+  if (!isUpdate) remoteVersions = [];
   setCurrent(entry);
   ttlField.value = "";
   ttlField.setCustomValidity("");
@@ -290,6 +301,7 @@ function renderTime(date) {
 export async function refreshKey(key, changes) {
   const change = changes?.findLast((change) => change.key === key);
   if (changes !== null && !change) return;
+  if (change && current?.key === key && change.version > current.version) noteRemoteVersion(change.version);
   // Wait for a save in progress, because the feed can report that write before its response arrives, and it would look
   // like somebody else's. Also wait for an open confirmation, which must apply to the version that the user has seen.
   while (isActing()) await sleep(BUSY_POLL_MS);
@@ -307,13 +319,18 @@ export async function refreshKey(key, changes) {
   showNotice(`${describeRemote(remote)} Your edits are not saved.`);
 }
 
+/** @param {string} version */
+function noteRemoteVersion(version) {
+  if (!remoteVersions.includes(version)) remoteVersions = [...remoteVersions.slice(-1), version];
+}
+
 /**
  * Return a sentence that says what has happened to the open key since the editor got it.
  *
  * @param {Entry | null} remote
+ * @param {Entry} shown
  */
-function describeRemote(remote) {
-  const shown = /** @type {Entry} */ (current);
+function describeRemote(remote, shown = current) {
   if (remote === null && hasPassed(shown.expires_at)) return "This key has expired.";
   // That is also how a key looks that the user has deleted with its folder, and brought back with "Undo".
   if (hasContent(remote, shown)) return "This key was written again, with the same value.";
@@ -425,7 +442,8 @@ async function write(draft, base, override) {
   } catch (error) {
     if (error.isUncertain && current === base) lostSaves.push({ draft, content, removals });
     if (error.isUncertain && remote) offerUndo(`${formatKey(key)} may have been replaced.`, removals);
-    await showFailure(error, base, key, { name: "Saving", label: "Save anyway", retry: save, repeat: () => write(draft, current) });
+    const retry = async (/** @type {Override} */ next) => currentKey() === key && save(next);
+    await showFailure(error, base, key, { isDelete: false, isRetry: Boolean(remote), retry, repeat: () => write(draft, current) });
   }
 }
 
@@ -439,6 +457,7 @@ function showSaved(draft, saved, isShown, removals) {
   lastSaved = saved;
   if (isShown) {
     setCurrent(saved);
+    remoteVersions = [];
     if (ttlField.value === draft.ttlText) ttlField.value = "";
     markValueSaved(draft.edited);
     byId("key-alert").hidden = true;
@@ -548,7 +567,7 @@ async function removeEntry(base, override) {
   const removals = [{ entry: override?.remote ?? base }];
   try {
     await deleteEntry(key, override?.condition ?? { version: base.version });
-    const isShown = current === base;
+    const isShown = current?.key === key; // the editor follows the changes of others
     if (isShown) show(null);
     offerUndo(`Deleted ${formatKey(key)}.`, removals);
     onChange(key, null, isShown);
@@ -558,7 +577,7 @@ async function removeEntry(base, override) {
       clearNotices();
       return writes.add("Deleting…", () => removeEntry(base, next));
     };
-    await showFailure(error, base, key, { name: "Deleting", label: "Delete anyway", retry, repeat: () => removeEntry(current) });
+    await showFailure(error, base, key, { isDelete: true, isRetry: Boolean(override?.remote), retry, repeat: () => removeEntry(current) });
   }
 }
 
@@ -569,19 +588,34 @@ async function removeEntry(base, override) {
  * @param {Entry | "new"} previous what the editor showed
  * @param {string} key
  * @param {object} action
- * @param {"Saving" | "Deleting"} action.name
- * @param {string} action.label of the button that ignores what others have changed
- * @param {(override: Override) => Promise<unknown>} action.retry what that button does
+ * @param {boolean} action.isDelete
+ * @param {boolean} action.isRetry the user has already chosen to ignore one change by somebody else
+ * @param {(override: Override) => Promise<unknown>} action.retry ignores what others have changed
  * @param {() => Promise<void>} action.repeat sends the action again, for the entry that the editor has now
  */
-async function showFailure(error, previous, key, { name, label, retry, repeat }) {
+async function showFailure(error, previous, key, { isDelete, isRetry, retry, repeat }) {
+  const [name, label] = isDelete ? ["Deleting", "Delete anyway"] : ["Saving", "Save anyway"];
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
   const remote = isConflict ? await readEntry(key).catch((readError) => readError) : error;
-  const differences = remote?.value ? await renderConflict(remote, getEditedValue(), previous.expires_at ?? null) : [];
+  const compare = () => (isDelete ? renderChange(previous, remote) : renderConflict(remote, getEditedValue(), previous.expires_at ?? null));
+  const differences = remote?.value ? await compare() : [];
   if (isConflict && current === previous && adoptLostSave(remote)) return repeat();
 
-  if (current !== previous || !isInSight("key-alert"))
-    return showPageError(`${name} ${formatKey(key)}`, isConflict ? CONFLICT_MESSAGE : error);
+  // A save needs its draft. A deletion does not, so the editor may have a newer version of the key by now.
+  const isShown = isDelete ? current?.key === key : current === previous;
+  const discard = () => {
+    clearNotices();
+    show(remote);
+    onChange(key, remote, true);
+    refreshKey(key, null).catch((readError) => showError("key-alert", readError)); // it may have changed again
+  };
+  if (isDelete && remote === null) {
+    const reason = describeRemote(remote, previous);
+    if (isShown) discard();
+    return showResult(`${formatKey(key)} was already gone. ${reason}`);
+  }
+
+  if (!isShown || !isInSight("key-alert")) return showPageError(`${name} ${formatKey(key)}`, isConflict ? CONFLICT_MESSAGE : error);
   if (remote instanceof Error) {
     const health = currentHealth();
     const canQueue = health?.can_queue_writes && health.components.queue?.status === "up";
@@ -598,31 +632,31 @@ async function showFailure(error, previous, key, { name, label, retry, repeat })
   }
 
   // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
-  const expiry = previous === "new" ? null : (remote ?? previous).expires_at;
-  const hasExpired = remote === null && hasPassed(expiry);
-  const discard = () => {
-    clearNotices();
-    show(remote);
-    onChange(key, remote, true);
-    refreshKey(key, null).catch((readError) => showError("key-alert", readError)); // it may have changed again
-  };
-  if (name === "Deleting" && remote === null) {
-    const reason = describeRemote(remote);
-    discard();
-    return showResult(`${formatKey(key)} was already gone. ${reason}`);
-  }
+  const getExpiry = (/** @type {Entry | null} */ entry) => (previous === "new" ? null : (entry ?? previous).expires_at);
+  const hasExpired = remote === null && hasPassed(getExpiry(remote));
+  if (remote !== null) noteRemoteVersion(remote.version);
+  const [earlier, later] = remoteVersions.map(parseVersionTime);
+  const isRestless = remote !== null && (isRetry || later - earlier < RESTLESS_MS);
 
-  const message = previous === "new" ? "This key already exists." : hasExpired ? EXPIRED_MESSAGE : describeRemote(remote);
-  const condition = remote === null ? { isNew: true } : { version: remote.version };
+  const ignoreChanges = async () => {
+    // "Undo" needs the value that is about to be replaced.
+    const newest = isRestless ? await readEntry(key, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS }).catch(() => null) : null;
+    if (newest !== null) return retry({ condition: { exists: true }, expiry: getExpiry(newest), remote: newest });
+
+    const condition = remote === null ? { isNew: true } : { version: remote.version };
+    return retry({ condition, expiry: hasExpired ? null : getExpiry(remote), remote });
+  };
+  const message = previous === "new" ? "This key already exists." : hasExpired ? EXPIRED_MESSAGE : describeRemote(remote, previous);
   showError(
     "key-alert",
-    `${message} Your change was not made.`,
+    `${message} ${isDelete ? "It was not deleted." : "Your change was not made."}`,
     ...differences,
+    isRestless ? `This key keeps changing, so “${label}” applies to whatever value it has by then.` : null,
     element(
       "div",
       { class: "row" },
-      button("Discard my change", discard),
-      button(label, () => void retry({ condition, expiry: hasExpired ? null : expiry, remote })),
+      isDelete ? button("Keep the key", () => (isUnsaved() ? clearNotices() : discard())) : button("Discard my change", discard),
+      button(label, ignoreRepeats(() => void ignoreChanges())),
     ),
   );
   hideErrorWhen("key-alert", () => currentKey() !== key); // the user has given a new key another name
@@ -639,27 +673,43 @@ function isWritable() {
 }
 
 function isUnsaved() {
-  const isNewType = current !== null && current !== "new" && mediaTypeField.value !== current.media_type;
-  return current !== null && (isValueChanged() || ttlField.value.trim() !== "" || isNewType);
+  if (current === null) return false;
+  const isHeadEdited = current === "new" ? keyField.value !== suggestedName : mediaTypeField.value !== current.media_type;
+  return isHeadEdited || isValueChanged() || ttlField.value.trim() !== "";
+}
+
+/** Return a sentence about the edits that are not saved, or "" if there are none. */
+export function describeUnsaved() {
+  return isUnsaved() ? `Your changes to ${formatKey(currentKey()) || "the new key"} are not saved.` : "";
 }
 
 async function confirmDiscard() {
-  return (
-    !isUnsaved() ||
-    confirmAction(
-      "Discard changes",
-      `Your changes to ${formatKey(currentKey()) || "the new key"} are not saved.`,
-      { cancelLabel: "Keep editing" },
-    )
-  );
+  return !isUnsaved() || confirmAction("Discard changes", describeUnsaved(), { cancelLabel: "Keep editing" });
 }
 
 async function upload() {
   /** @type {HTMLInputElement} */
   const input = byId("upload");
   const file = input.files?.[0];
-  if (file) replaceValue(new Uint8Array(await file.arrayBuffer()), file.type || "application/octet-stream");
   input.value = ""; // so that the same file can be chosen again
+  if (!file) return;
+
+  // Reading and showing a huge file would freeze the page, only for the node to refuse it.
+  const limit = currentHealth()?.limits?.max_value_bytes ?? Infinity;
+  if (file.size > limit)
+    return showError("key-alert", `This file has ${formatBytes(file.size)}, but limits.max_value_bytes allows only ${formatBytes(limit)}.`);
+
+  const sequence = loadSequence;
+  const value = new Uint8Array(await file.arrayBuffer());
+  if (sequence === loadSequence) await confirmReplace(value, file.type || "application/octet-stream");
+}
+
+/**
+ * @param {Uint8Array} value
+ * @param {string} mediaType
+ */
+async function confirmReplace(value, mediaType) {
+  if (!isValueChanged() || (await confirmDiscard())) replaceValue(value, mediaType);
 }
 
 /** @param {string} key */

@@ -24,7 +24,12 @@ const JSON_HEADERS = { "Content-Type": "application/json" };
  * @property {string | null} expires_at RFC 3339, or null for never
  */
 /** @typedef {KeyMetadata & {value: Uint8Array}} Entry */
-/** @typedef {{version?: string, isNew?: boolean}} Condition the version that a key must have, or that it must be new */
+/**
+ * @typedef {object} Condition
+ * @property {string} [version] that the key must have
+ * @property {boolean} [isNew] the key must not exist
+ * @property {boolean} [exists] any version will do, because the key changes faster than the user can decide
+ */
 /**
  * @typedef {object} Version a version as `GET /history` lists it
  * @property {string} version
@@ -352,7 +357,7 @@ function write(target, condition, options, sendRequest = request) {
   const send = (extraHeaders = {}, query = "") =>
     sendRequest(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
   // A write without a condition must work while the store is down, even if `queue.default_ack` is `stored`.
-  if (condition.version === undefined && !condition.isNew) return send({}, "&ack=accepted");
+  if (condition.version === undefined && !condition.isNew && !condition.exists) return send({}, "&ack=accepted");
   return send(idempotencyHeader());
 }
 
@@ -365,7 +370,8 @@ function idempotencyHeader() {
  * @param {Condition} condition
  * @returns {Record<string, string>}
  */
-function conditionHeaders({ version, isNew }) {
+function conditionHeaders({ version, isNew, exists }) {
+  if (exists) return { "If-Match": "*" };
   if (version !== undefined) return { "If-Match": `"${version}"` };
   return isNew ? { "If-None-Match": "*" } : {};
 }

@@ -147,3 +147,12 @@ export function resetCount(output) {
   output.textContent = output.id === "count-all" ? "Count all keys" : "Count keys";
   output.title = "Count the keys and the bytes of their values";
 }
+
+/**
+ * Drop a finished count, because the user has changed the keys since.
+ *
+ * @param {HTMLElement} output
+ */
+export function forgetCount(output) {
+  if (!running.has(output)) resetCount(output);
+}

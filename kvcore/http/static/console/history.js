@@ -7,7 +7,7 @@ import { mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { renderDiff, renderLines, splitLines } from "./diff.js";
-import { byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
+import { button, byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
 import { readEntry, readHistory, readVersion, revertEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, formatTimeSpan, relativeTime, renderKey } from "./format.js";
 import { showError, showPageError, showResult } from "./notices.js";
@@ -44,7 +44,7 @@ export function startHistory(callback) {
   onRestore = callback;
   byId("history-close").addEventListener("click", () => dialog.close());
   byId("history-view").addEventListener("change", () => void showVersion(selected));
-  byId("restore").addEventListener("click", ignoreRepeats(() => void restore()));
+  byId("restore").addEventListener("click", ignoreRepeats(() => void restore(versions[selected])));
   addEventListener("hashchange", () => dialog.close());
 }
 
@@ -63,7 +63,8 @@ export async function openHistory(name) {
   await listVersions();
 }
 
-async function listVersions() {
+/** @param {Version} [wanted] the version to select, if it is still there */
+async function listVersions(wanted) {
   loadSequence += 1;
   const sequence = loadSequence;
   listedAt = performance.now();
@@ -78,10 +79,11 @@ async function listVersions() {
   byId("history-panes").hidden = versions.length === 0;
   setChildren(byId("versions"), ...versions.map(renderVersion));
   if (versions.length === 0) return;
-  const first = byId("versions").querySelector("input");
-  first.checked = true;
-  first.focus();
-  await showVersion(0);
+  const index = Math.max(0, versions.findIndex(({ version }) => version === wanted?.version));
+  const input = byId("versions").querySelectorAll("input")[index];
+  input.checked = true;
+  input.focus();
+  await showVersion(index);
 }
 
 /**
@@ -90,10 +92,14 @@ async function listVersions() {
  */
 function renderVersion({ time, author, deleted, size }, index) {
   const state = deleted ? "deleted" : index > 0 ? formatBytes(size) : getCurrent() ? "current" : "expired";
+  const change = () => {
+    byId("history-alert").hidden = true; // its button restores the version that was selected before
+    void showVersion(index);
+  };
   return element(
     "label",
     {},
-    element("input", { type: "radio", name: "version", change: () => void showVersion(index) }),
+    element("input", { type: "radio", name: "version", change }),
     element("strong", {}, ...(author === "" ? [formatDateTime(new Date(time))] : renderKey(author ?? "unknown author", AUTHOR_CHARACTERS))),
     element("span", { class: deleted ? "down" : state === "current" ? "up" : "note" }, state),
     relativeTime(new Date(time)),
@@ -175,9 +181,14 @@ async function readLines(version) {
   return splitLines(await readVersion(key, version.version), version.media_type ?? "");
 }
 
-/** Restore the selected version, unless the key has changed since its versions were listed. */
-async function restore() {
-  const [name, version, current, since] = [key, versions[selected], getCurrent(), listedAt];
+/**
+ * Restore a version, unless the key has changed since its versions were listed.
+ *
+ * @param {Version} version
+ * @param {boolean} ignoresChanges
+ */
+async function restore(version, ignoresChanges = false) {
+  const [name, current, since] = [key, getCurrent(), listedAt];
   if (restoring.has(name)) return showError("history-alert", "A restore of this key is still running. Wait for its result.");
   if (!isEnabled && current && !(await confirmAction("Restore", "The current value will be lost."))) return;
   if (!(await confirmMediaType(current?.media_type, version.media_type))) return;
@@ -187,16 +198,17 @@ async function restore() {
   restoring.add(name);
   byId("history-alert").hidden = true;
   try {
-    await revertEntry(name, version, current ? { version: current.version } : { isNew: true });
+    await revertEntry(name, version, !current ? { isNew: true } : ignoresChanges ? { exists: true } : { version: current.version });
     if (isShown()) dialog.close();
     showResult(`Restored ${formatKey(name)} as it was on ${formatDateTime(new Date(version.time))}.`);
     onRestore(name);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
     const message = isConflict ? `${await describeConflict(name, since)} Nothing was restored.` : error;
-    if (isShown()) showError("history-alert", message);
+    const retry = isConflict ? button("Restore anyway", () => void restore(version, true)) : null;
+    if (isShown()) showError("history-alert", message, retry);
     else showPageError(`Restoring ${formatKey(name)}`, message);
-    if (isConflict && isShown()) await listVersions();
+    if (isConflict && isShown()) void listVersions(version);
   }
   restoring.delete(name);
 }

@@ -7,11 +7,13 @@
 const STRING = /"[^"\\]*(?:\\.[^"\\]*)*"/gs;
 const STRING_OR_SPACE = new RegExp(`(${STRING.source})|\\s+`, "gs");
 const TOKEN = new RegExp(`${STRING.source}|[{}[\\]:,]|[^\\s"{}[\\]:,]+`, "gs");
+/** Indentation can grow with the square of the length: 60 KB of nested brackets would become 2 GB. */
+const MAX_INDENTATION_CHARACTERS = 2 << 20;
 
 /** @typedef {{separator: string, end: string}} Style the space after each comma and colon, and at the end */
 
 /**
- * Return valid JSON with a line for each member.
+ * Return valid JSON with a line for each member, or unchanged if it would become huge.
  *
  * @param {string} text
  */
@@ -21,6 +23,8 @@ export function indentJson(text) {
   let lineBreak = "\n";
   let start = 0; // of what is not in `lines` yet
   for (let index = 0; index < compact.length; index += 1) {
+    if (lines.length - start > MAX_INDENTATION_CHARACTERS) return text;
+
     const character = compact[index];
     if (character === '"') {
       index = findStringEnd(compact, index);

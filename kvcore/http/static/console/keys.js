@@ -12,7 +12,7 @@ import { getFolder } from "./folders.js";
 import { formatKey, renderKey } from "./format.js";
 import { startHistory } from "./history.js";
 import { clearNotices, showError } from "./notices.js";
-import { refreshTree, reloadTree, showTree, startTree, stopSearch, updateTree } from "./tree.js";
+import { refreshTree, reloadTree, showOwnChanges, showTree, startTree, stopSearch, updateTree } from "./tree.js";
 import { Watcher } from "./watcher.js";
 import { showWelcome } from "./welcome.js";
 
@@ -96,9 +96,10 @@ export async function showKeys(parameters) {
   const previous = selection;
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
   const requestedPrefix = parameters.get("prefix") ?? "";
+  const previousList = buildKeysUrl(prefix, {}, search);
   prefix = choosePrefix(requestedPrefix, key ?? newKey ?? "");
   search = parseQuery(parameters);
-  showSearch();
+  if (buildKeysUrl(prefix, {}, search) !== previousList) showSearch(); // the user may be typing the next search
   showLimit(requestedPrefix);
   showTokenPrefixes();
   showPath();
@@ -217,7 +218,7 @@ export function leaveKeys() {
 async function showRestored(key) {
   await refreshOpenKey();
   if (key === selection.key) byId("history-open").focus(); // the button that opened the dialog is gone if the key was missing
-  await reloadTree();
+  await showOwnChanges();
 }
 
 async function refreshOpenKey() {

@@ -4,16 +4,17 @@
 
 import { describeCaller, hasScope, identify, loadCaller, needsToken, ownsPage, startCaller } from "./caller.js";
 import { startCluster } from "./cluster.js";
+import { confirmAction } from "./confirm.js";
 import { listDeadLetters, startDeadLetters } from "./deadletters.js";
 import { listDeletions, startDeletions } from "./deletions.js";
-import { closeEditor } from "./editor.js";
+import { describeUnsaved } from "./editor.js";
 import { byId, setText } from "./elements.js";
 import { startFocus } from "./focus.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { startLive } from "./live.js";
-import { clearNotices, startNotices } from "./notices.js";
+import { clearNotices, listUnfinished, startNotices } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
 import { showStatus, startStatus } from "./status.js";
 import { askForToken, startToken } from "./token.js";
@@ -75,6 +76,13 @@ function show(view, section) {
   current = section;
 }
 
+/** Return true if a change of token loses nothing, or only what the user gives up. */
+async function confirmReload() {
+  const [edits, names] = [describeUnsaved(), listUnfinished()];
+  const text = `${edits} ${names.length > 0 ? "The following ends when you leave your present token:" : ""}`.trim();
+  return text === "" || confirmAction("Discard changes", text, { names, cancelLabel: edits ? "Keep editing" : "Cancel" });
+}
+
 function onTokenChange() {
   pollHealth();
   resetTree();
@@ -97,7 +105,7 @@ startDeletions();
 startDeadLetters();
 startSettings();
 startTokenList();
-startToken({ identify, ownsPage, discardEdits: closeEditor, describe: describeCaller, onChange: onTokenChange });
+startToken({ identify, ownsPage, confirmReload, describe: describeCaller, onChange: onTokenChange });
 setInterval(updateTimes, 1000);
 addEventListener("hashchange", () => void route());
 void route();

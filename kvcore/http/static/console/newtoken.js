@@ -3,7 +3,7 @@
  */
 
 import { requestJson } from "./api.js";
-import { describeGrant, hasScope } from "./caller.js";
+import { describeGrant, hasScope, identify } from "./caller.js";
 import { nodeNow } from "./clock.js";
 import { copy } from "./copy.js";
 import { byId, element, setChildren, setText } from "./elements.js";
@@ -29,6 +29,8 @@ const expiryField = byId("new-token-expiry");
  * lost, the name would be taken by a token that nobody knows.
  */
 let secret = "";
+/** The body of the last request whose response was lost, or "". It outlasts the dialog, as its token may. */
+let lostBody = "";
 /** True if the form has changed since the last request. */
 let isEdited = false;
 
@@ -52,7 +54,6 @@ export function startNewToken(onClose) {
   dialog.addEventListener("close", () => {
     if (form.ariaBusy) return dialog.showModal(); // browsers let a second Escape close any dialog
 
-    secret = "";
     onClose();
   });
 
@@ -64,7 +65,13 @@ export function startNewToken(onClose) {
     event.preventDefault(); // the dialog may have the only copy of the token
     setText(byId("secret-status"), "To close, press “Done”.");
   });
-  byId("secret-dialog").addEventListener("close", () => setText(byId("secret"), ""));
+  byId("secret-dialog").addEventListener("close", ({ target }) => {
+    if (target.returnValue === "done") setText(byId("secret"), "");
+    else target.showModal(); // browsers let a second Escape close any dialog
+  });
+  addEventListener("beforeunload", (event) => {
+    if (byId("secret-dialog").open) event.preventDefault();
+  });
 }
 
 /**
@@ -74,7 +81,7 @@ export function startNewToken(onClose) {
  */
 export function openNewToken(ownExpiry) {
   clearNotices();
-  secret = generateToken();
+  if (lostBody === "") secret = generateToken();
   setChildren(expiryField, ...createExpiryOptions(ownExpiry));
   form.reset();
   for (const box of scopeBoxes) {
@@ -157,11 +164,17 @@ async function create() {
   form.ariaBusy = "true";
   byId("new-token-cancel").disabled = true;
   try {
-    const { data } = await requestJson("/admin/tokens", { method: "POST", headers: { "Content-Type": "application/json" }, body });
+    if (lostBody !== "" && lostBody !== body) await revokeLostToken();
+    const options = { method: "POST", headers: { "Content-Type": "application/json" }, body };
+    const { data } = await requestJson("/admin/tokens", options).catch((error) => {
+      if (error.isUncertain) lostBody = body;
+      throw error;
+    });
+    secret = lostBody = "";
     dialog.close();
     showSecret(data);
   } catch (error) {
-    if (error.isUncertain) error.advice = "The token may have been created. It is safe to press “Create token” again.";
+    if (error.isUncertain) error.advice = "The token may have been created. It is safe to press “Create token” again, also after an edit, which replaces that token.";
     showError("new-token-alert", error);
     // After an edit, the user still needs to know that the token may exist.
     if (!error.isUncertain) hideErrorWhen("new-token-alert", () => isEdited);
@@ -171,11 +184,18 @@ async function create() {
   }
 }
 
+/** Revoke the token that a lost request may have created. Nobody has seen its secret, and it would block the next request. */
+async function revokeLostToken() {
+  const name = (await identify(secret))?.name;
+  if (name) await requestJson(`/admin/tokens?${new URLSearchParams({ name })}`, { method: "DELETE" });
+}
+
 /** @param {import("./tokenlist.js").Token & {token: string}} created */
 function showSecret(created) {
   const expiry = created.expires_at === null ? "never expires" : `expires on ${formatDateTime(new Date(created.expires_at))}`;
   setText(byId("secret-grant"), `“${created.name}” allows ${describeGrant(created)}. It ${expiry}.`);
   setText(byId("secret"), created.token);
   setText(byId("secret-status"), "");
+  byId("secret-dialog").returnValue = "";
   byId("secret-dialog").showModal();
 }

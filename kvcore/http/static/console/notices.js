@@ -1,16 +1,26 @@
 /**
- * Results and errors of the last action. The next action removes them, but an "Undo" stays until the user has used or
- * dismissed it. Of several deletions, the bar offers the newest first.
+ * Results and errors of the last action, and the progress of running work.
+ *
+ * The next action removes a result or an error, with two exceptions that stay until the user dismisses them: an "Undo",
+ * and an error at the top of the page, which can arrive while the user is busy with something else. Of several
+ * deletions, the bar offers the newest first. Progress is shown beside a result, and never replaces it.
  */
 
 import { Problem, resolveUrl } from "./api.js";
 import { adviseOtherToken, hasScope } from "./caller.js";
-import { byId, element, ignoreRepeats, setChildren, setText } from "./elements.js";
+import { button, byId, element, ignoreRepeats, setChildren, setText } from "./elements.js";
 import { renderAddresses } from "./format.js";
 import { currentToken } from "./token.js";
 
 /** @typedef {import("./elements.js").Child} Child */
-/** @typedef {{text: string, run: () => void, subject?: string}} Undo `text` says what was deleted */
+/**
+ * @typedef {object} Undo
+ * @property {string} text says what was deleted
+ * @property {() => void} run
+ * @property {string} subject what `run` restores. An undo replaces an earlier undo with the same subject.
+ * @property {boolean} isOnlyCopy the node does not keep what `run` restores
+ */
+/** @typedef {{name: string, progress: string}} Task work that would stop if the page were loaded again */
 
 const BUTTON_GAP_PX = 8;
 
@@ -18,6 +28,9 @@ const BUTTON_GAP_PX = 8;
 const obsoleteChecks = new Map();
 /** The oldest first. @type {Undo[]} */
 let undos = [];
+let result = "";
+/** @type {Set<Task>} */
+const tasks = new Set();
 
 /** Connect the buttons, check the errors after each edit, and tell the style sheet how much space the result takes. */
 export function startNotices() {
@@ -25,16 +38,20 @@ export function startNotices() {
   byId("undo").addEventListener("click", ignoreRepeats(() => undos.pop().run()));
   byId("dismiss").addEventListener("click", ignoreRepeats(() => dismiss(1)));
   byId("dismiss-all").addEventListener("click", () => dismiss(undos.length));
+  addEventListener("beforeunload", (event) => {
+    const isConfirmed = document.body.hidden; // a change of token has asked already
+    if (!isConfirmed && (tasks.size > 0 || undos.some((undo) => undo.isOnlyCopy))) event.preventDefault();
+  });
 
   const bar = byId("result-bar");
   const publishHeight = () => document.documentElement.style.setProperty("--result-height", `${bar.offsetHeight}px`);
   new ResizeObserver(publishHeight).observe(bar);
 }
 
-/** Remove all messages, except those with "Undo". */
+/** Remove all messages, except those that stay until they are dismissed. */
 export function clearNotices() {
-  if (byId("result").textContent !== undos.at(-1)?.text) showResult("");
-  document.querySelectorAll("main [role=alert]").forEach((alert) => {
+  if (result !== undos.at(-1)?.text) showResult("");
+  document.querySelectorAll("main > section [role=alert]").forEach((alert) => {
     setChildren(alert);
     /** @type {HTMLElement} */ (alert).hidden = true;
   });
@@ -44,30 +61,54 @@ export function clearNotices() {
  * Show the result of an action.
  *
  * @param {string} text
- * @param {(() => void) | null} onUndo must show a result at once
- * @param {string} [subject] what `onUndo` restores. It replaces an earlier undo with the same subject.
+ * @param {Omit<Undo, "text">} [undo]
  */
-export function showResult(text, onUndo = null, subject = undefined) {
-  if (subject) undos = undos.filter((undo) => undo.subject !== subject);
-  if (onUndo !== null) undos.push({ text, run: onUndo, subject });
-  byId("result").textContent = text;
+export function showResult(text, undo = undefined) {
+  if (undo) undos = [...undos.filter(({ subject }) => subject !== undo.subject), { ...undo, text }];
+  result = text;
+  renderBar();
+}
 
+/**
+ * Run work that takes a while. Until it ends, the page asks before it is closed or gets another token.
+ *
+ * @template T
+ * @param {string} name such as "Exporting…"
+ * @param {(showProgress: (text: string) => void) => Promise<T>} work
+ * @returns {Promise<T>}
+ */
+export async function runTask(name, work) {
+  const task = { name, progress: "" };
+  tasks.add(task);
+  try {
+    return await work((text) => {
+      task.progress = text;
+      renderBar();
+    });
+  } finally {
+    tasks.delete(task);
+    renderBar();
+  }
+}
+
+/** Return a line for each task and each "Undo" that a reload of the page would end. */
+export function listUnfinished() {
+  return [...Array.from(tasks, ({ name }) => name), ...undos.map(({ text }) => `Undo: ${text}`)];
+}
+
+function renderBar() {
   const undoText = undos.at(-1)?.text ?? "";
+  const progress = Array.from(tasks, (task) => task.progress).filter(Boolean);
+  // During other work, the text of an undo moves next to its button.
+  const text = [result === undoText && progress.length > 0 ? "" : result, ...progress].join(" ").trim();
+  setText(byId("result"), text);
+
   setText(byId("undo-text"), undoText === text ? "" : undoText);
   byId("undo").setAttribute("aria-describedby", undoText === text ? "result" : "undo-text");
   byId("undo-buttons").hidden = undos.length === 0;
   byId("dismiss-all").hidden = undos.length < 2;
   setText(byId("dismiss-all"), `Dismiss all ${undos.length}`);
   uncoverLastButtons();
-}
-
-/**
- * Remove a result, unless another result has replaced it.
- *
- * @param {string} text
- */
-export function hideResult(text) {
-  if (byId("result").textContent === text) showResult("");
 }
 
 /** @param {number} count of the newest undos */
@@ -97,6 +138,17 @@ function uncoverLastButtons() {
  */
 export function showError(alertId, error, ...paragraphs) {
   const alert = byId(alertId);
+  setChildren(alert, ...renderError(error, paragraphs));
+  alert.hidden = false;
+  alert.scrollIntoView({ block: "nearest" });
+  obsoleteChecks.delete(alertId);
+}
+
+/**
+ * @param {unknown} error
+ * @param {Child[]} paragraphs
+ */
+function renderError(error, paragraphs) {
   const parts =
     error instanceof Problem
       ? [element("strong", {}, renderTitle(error)), ...renderAddresses(error.detail ? `: ${getDetail(error)}` : "")]
@@ -106,15 +158,11 @@ export function showError(alertId, error, ...paragraphs) {
     error instanceof Problem && error.requestId
       ? element("p", { class: "note" }, `Request ID: ${error.requestId}`)
       : null;
-  setChildren(
-    alert,
+  return [
     element("p", {}, ...parts),
     ...[advice, ...paragraphs].filter(Boolean).map((part) => (part instanceof Node ? part : element("p", {}, part))),
     requestId,
-  );
-  alert.hidden = false;
-  alert.scrollIntoView({ block: "nearest" });
-  obsoleteChecks.delete(alertId);
+  ];
 }
 
 /**
@@ -131,16 +179,18 @@ export function showActionError(alertId, action, error, ...paragraphs) {
 }
 
 /**
- * Show at the top of the page, in any view, why an action has failed.
+ * Show at the top of the page, in any view, why an action has failed. Each of its buttons also closes the message.
  *
  * @param {string} action
  * @param {unknown} error
  * @param {...Child} paragraphs
  */
 export function showPageError(action, error, ...paragraphs) {
-  showError("page-alert", error, ...paragraphs);
-  byId("page-alert").prepend(element("h2", {}, action));
-  byId("page-alert").scrollIntoView({ block: "nearest" });
+  const close = (/** @type {Event} */ { target }) => target.matches("button") && alert.remove();
+  const heading = element("div", { class: "title" }, element("h2", {}, action), button("Close message", () => {}, { class: "small" }));
+  const alert = element("div", { class: "alert", role: "alert", click: close }, heading, ...renderError(error, paragraphs));
+  byId("page-alerts").prepend(alert);
+  alert.scrollIntoView({ block: "nearest" });
 }
 
 /**

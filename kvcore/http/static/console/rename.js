@@ -4,7 +4,7 @@
 
 import { Problem } from "./api.js";
 import { button, byId, setChildren, setText } from "./elements.js";
-import { VALUES_TIMEOUT_MS, copyEntry, readEntry } from "./entries.js";
+import { FROM_STORE, VALUES_TIMEOUT_MS, copyEntry, readEntry } from "./entries.js";
 import { getFolder } from "./folders.js";
 import { formatBytes, formatKey, renderKey } from "./format.js";
 import { showError, showPageError } from "./notices.js";
@@ -69,8 +69,9 @@ function showBusy() {
  * @param {Task} task
  * @param {string} name
  * @param {Entry} [replaced] the entry that has this name now, if the user has agreed to replace it
+ * @param {boolean} replacesNewest the user has agreed to replace any later version of that entry too
  */
-async function submit(task, name, replaced) {
+async function submit(task, name, replaced, replacesNewest = false) {
   if (task.isBusy) return; // the same request is running, because the name cannot be edited meanwhile
   if (name === task.key) return showFailure(task, "Enter a name that differs from the current name.");
 
@@ -83,10 +84,11 @@ async function submit(task, name, replaced) {
     const source = lost?.source ?? (await readEntry(task.key, { timeoutMs: VALUES_TIMEOUT_MS }));
     if (source === null) return showFailure(task, `The key ${formatKey(task.key)} no longer exists.`);
 
-    await copy(task, name, source, replaced ?? lost?.replaced);
+    const target = replacesNewest ? await readEntry(name, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS }) : replaced;
+    await copy(task, name, source, target ?? lost?.replaced);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
-    if (isConflict) await showConflict(task, name).catch((readError) => showFailure(task, readError));
+    if (isConflict) await showConflict(task, name, replaced).catch((readError) => showFailure(task, readError));
     else showFailure(task, error);
   } finally {
     task.isBusy = false;
@@ -120,15 +122,18 @@ async function copy(task, name, source, replaced) {
 /**
  * @param {Task} task
  * @param {string} name
+ * @param {Entry} [replaced] what the failed attempt was to replace
  */
-async function showConflict(task, name) {
+async function showConflict(task, name, replaced) {
   const existing = await readEntry(name, { timeoutMs: VALUES_TIMEOUT_MS });
   if (existing === null) return showFailure(task, "Somebody else changed the key at the same moment. Try again.");
 
+  const isRestless = replaced !== undefined && replaced.version !== existing.version;
+  const remark = isRestless ? " That key keeps changing, so the button replaces whatever value it has by then." : "";
   showFailure(
     task,
-    `The key ${formatKey(name)} already exists, with a value of ${formatBytes(existing.size)}. Nothing was changed.`,
-    button("Replace that key", () => void submit(task, name, existing), { class: "danger" }),
+    `The key ${formatKey(name)} already exists, with a value of ${formatBytes(existing.size)}. Nothing was changed.${remark}`,
+    button("Replace that key", () => void submit(task, name, existing, isRestless), { class: "danger" }),
   );
 }
 

@@ -19,6 +19,8 @@ export class Search {
   isRunning = false;
   /** The page may have missed changes since the search began. */
   isStale = false;
+  /** A key that matches was written while the list was full. */
+  #hasMissed = false;
   #searchedCount = 0;
   #maxMatches = 0;
   /** Where the search continues. @type {{start?: string, cursor?: string}} */
@@ -49,8 +51,21 @@ export class Search {
     return this.matches.size >= this.#maxMatches;
   }
 
+  /**
+   * Return true if a key that was just written belongs in the list. If only the room is lacking, offer to continue.
+   *
+   * @param {string} key
+   */
+  admit(key) {
+    if (!this.pattern.test(key)) return false;
+    this.#hasMissed ||= this.isFull;
+    return !this.isFull;
+  }
+
   /** Start or continue the search. */
   async run() {
+    // The missed keys can be anywhere, also before the position.
+    if (this.#hasMissed) [this.#position, this.#searchedCount, this.isComplete, this.#hasMissed] = [{}, 0, false, false];
     this.#controller = new AbortController();
     this.#maxMatches = this.matches.size + MATCHES_PER_RUN;
     this.isRunning = true;
@@ -77,10 +92,10 @@ export class Search {
   showProgress() {
     const found = `${formatCount(this.matches.size, "key")} found`;
     const searched = `${this.#searchedCount.toLocaleString("en")} searched${this.isComplete ? "" : " so far"}`;
-    setText(byId("search-status"), `${found}, ${searched}`);
+    setText(byId("search-status"), this.#hasMissed ? `More keys match than these ${this.matches.size}` : `${found}, ${searched}`);
     byId("search-bar").ariaBusy = String(this.isRunning);
     setText(byId("search-toggle"), this.isRunning ? "Stop" : "Continue");
-    byId("search-toggle").hidden = this.isComplete;
+    byId("search-toggle").hidden = this.isComplete && !this.#hasMissed;
   }
 
   /**

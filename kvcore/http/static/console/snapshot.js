@@ -27,6 +27,14 @@ const NO_FEED_STATUSES = [404, 405, 501];
 
 const encoder = new TextEncoder();
 
+/** The keys can be listed, but not as they were at one moment. */
+export class NoSnapshot extends Problem {
+  /** @param {string} detail */
+  constructor(detail) {
+    super({ title: "No snapshot", detail });
+  }
+}
+
 export class Snapshot {
   #prefix;
   #signal;
@@ -37,7 +45,7 @@ export class Snapshot {
   #changes = new Map();
   /** @type {Set<string>} */
   #unreadableKeys = new Set();
-  /** @type {string | null} null: there is no feed */
+  /** @type {string | null} null: the export does not follow the feed */
   #cursor = null;
   #caughtUpAt = 0;
   /** The node's time at the last page of changes. */
@@ -56,15 +64,19 @@ export class Snapshot {
     this.#onProgress = onProgress;
   }
 
-  /** Return the file, the number of its keys, and the keys that it lacks. */
-  async read() {
-    await this.#takeCursor();
+  /**
+   * Return the file, the number of its keys, and the keys that it lacks.
+   *
+   * @param {boolean} followsFeed false lists the keys as they are found
+   */
+  async read(followsFeed) {
+    if (followsFeed) await this.#takeCursor();
     for await (const page of readPages(this.#prefix, this.#signal)) {
       const { lines } = await this.#encodePage(page);
       this.#addPart(lines.filter((line) => line.text));
       if (page.cursor === null || performance.now() - this.#caughtUpAt > FOLLOW_INTERVAL_MS) await this.#catchUp();
     }
-    return { ...(await this.#merge()), unreadableKeys: [...this.#unreadableKeys], isSnapshot: this.#cursor !== null };
+    return { ...(await this.#merge()), unreadableKeys: [...this.#unreadableKeys] };
   }
 
   async #takeCursor() {
@@ -75,6 +87,7 @@ export class Snapshot {
       if (!(error instanceof Problem)) throw error;
       const isRefusedByProxy = error.status === 403 && !error.type.startsWith("/problems/");
       if (!NO_FEED_STATUSES.includes(error.status) && !isRefusedByProxy && !isUnreadable(error)) throw error;
+      throw new NoSnapshot("The store has no change feed, or a proxy does not pass /changes on.");
     }
   }
 
@@ -107,10 +120,7 @@ export class Snapshot {
 
       if (isExact && !page.more) break;
       if (performance.now() > deadline)
-        throw new Problem({
-          title: "No snapshot",
-          detail: "The store changes faster than the export can follow. Try again when there are fewer writes.",
-        });
+        throw new NoSnapshot("The store changes faster than the export can follow. Try again when there are fewer writes.");
     }
     this.#caughtUpAt = performance.now();
   }
@@ -122,10 +132,7 @@ export class Snapshot {
       return await readPage(`/changes?${query}`, { signal: this.#signal, timeoutMs: VALUES_TIMEOUT_MS });
     } catch (error) {
       if (!(error instanceof Problem) || error.type !== "/problems/cursor-expired") throw error;
-      throw new Problem({
-        title: "No snapshot",
-        detail: "The store has failed over or was restored, or has changed faster than the export can follow. Export again.",
-      });
+      throw new NoSnapshot("The store has failed over or was restored, or has changed faster than the export can follow. Export again.");
     }
   }
 

@@ -41,6 +41,9 @@ const {
 const hasCodeMirror = EditorView !== undefined;
 
 const PARSE_TIMEOUT_MS = 200;
+/** CodeMirror gives each of these invisible characters an element, and needs seconds for thousands of them in a line. */
+const SPECIAL = /[\0-\x08\x0b-\x1f\x7f-\x9f\xad\u061c\u200b\u200e\u200f\u2028\u2029\u202d\u202e\u2066\u2067\u2069\ufeff\ufff9-\ufffc]/g;
+const MAX_SPECIALS_IN_LINE = 500;
 
 const theme = EditorView?.theme({
   "&": {
@@ -80,12 +83,16 @@ class CodeEditor {
     this.isReadOnly = false;
     this.language = new Compartment();
     this.history = new Compartment();
+    this.specials = new Compartment();
     this.extensions = [
       theme,
       syntaxHighlighting(colours),
       lineNumbers(),
       foldGutter(),
-      highlightSpecialChars(),
+      EditorState.transactionExtender.of((/** @type {any} */ { docChanged, newDoc, startState }) => {
+        const chosen = docChanged ? chooseSpecials(newDoc.toString()) : null;
+        return chosen && chosen !== this.specials.get(startState) ? { effects: this.specials.reconfigure(chosen) } : null;
+      }),
       this.history.of(history()),
       bracketMatching(),
       indentOnInput(),
@@ -119,7 +126,11 @@ class CodeEditor {
    * @param {boolean} isJson
    */
   open(text, isJson) {
-    const options = [this.language.of(isJson ? jsonSupport : []), EditorState.readOnly.of(this.isReadOnly)];
+    const options = [
+      this.language.of(isJson ? jsonSupport : []),
+      this.specials.of(chooseSpecials(text)),
+      EditorState.readOnly.of(this.isReadOnly),
+    ];
     this.view.setState(EditorState.create({ doc: text, extensions: [this.extensions, options] }));
   }
 
@@ -163,6 +174,18 @@ class CodeEditor {
 }
 
 export const TextEditor = hasCodeMirror ? CodeEditor : TextArea;
+
+const [markedSpecials, plainSpecials] = [highlightSpecialChars?.(), []];
+
+/**
+ * Return the extension that marks invisible characters, unless a line has too many of them.
+ *
+ * @param {string} text
+ */
+function chooseSpecials(text) {
+  const hasTooMany = (/** @type {string} */ line) => line.length > MAX_SPECIALS_IN_LINE && line.match(SPECIAL)?.length > MAX_SPECIALS_IN_LINE;
+  return text.split("\n").some(hasTooMany) ? plainSpecials : markedSpecials;
+}
 
 /**
  * Replace selected text. Chrome would keep its colours as inline styles, which the Content-Security-Policy blocks and

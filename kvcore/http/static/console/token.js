@@ -16,7 +16,7 @@ const STORAGE_KEY = `kvcore.token:${location.pathname}`;
  * @typedef {object} Hooks
  * @property {(token: string) => Promise<Caller | null>} identify null: the token is not valid. Throws if that is unknown.
  * @property {(caller: Caller) => boolean} ownsPage whether a caller may see all that the page has shown
- * @property {() => Promise<boolean>} discardEdits false: the user wants to keep editing
+ * @property {() => Promise<boolean>} confirmReload false: the user wants to keep what a reload would lose
  * @property {() => string} describe says what the current token allows
  * @property {() => void} onChange called after the user has entered a token for which the page stays
  */
@@ -66,7 +66,7 @@ export function startToken(callbacks) {
     event.preventDefault();
     void submit(extractToken(field.value));
   });
-  byId("token-remove").addEventListener("click", () => void switchToken(""));
+  for (const id of ["sign-out", "token-remove"]) byId(id).addEventListener("click", () => void switchToken(""));
   byId("token-cancel").addEventListener("click", () => dialog.close());
   field.addEventListener("input", () => showTokenError(""));
 
@@ -127,12 +127,12 @@ async function submit(next) {
 }
 
 /**
- * Start from an empty page with another token, unless the user wants to keep an edit.
+ * Start from an empty page with another token, unless the user wants to keep unfinished work.
  *
  * @param {string} next "" for no token
  */
 async function switchToken(next) {
-  if (!(await hooks.discardEdits())) return dialog.close();
+  if (!(await hooks.confirmReload())) return dialog.close();
 
   if (next) sessionStorage.setItem(STORAGE_KEY, next);
   else sessionStorage.removeItem(STORAGE_KEY);

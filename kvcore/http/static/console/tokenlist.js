@@ -92,7 +92,8 @@ async function load() {
   setText(note, "");
   if (result.status === UNSUPPORTED)
     setEmptyState(note, "This node does not manage tokens.", ...renderCode(formatSentence(result.detail)));
-  else if (hasFailed) showError("tokens-alert", result);
+  // The alert may say that a change has failed, which a listing must not replace.
+  else if (hasFailed && byId("tokens-alert").hidden) showError("tokens-alert", result);
 }
 
 function showRows() {

@@ -12,9 +12,9 @@ import { isOutsidePrefixes, mayWrite, mayWritePrefix } from "./caller.js";
 import { byId, button, element, setEmptyState, setText, syncChildren } from "./elements.js";
 import { exportFolder } from "./export.js";
 import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
-import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
+import { FolderCount, countVisibleFolders, forgetCount, resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatCount, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
-import { hideObsoleteErrors, showError } from "./notices.js";
+import { hideObsoleteErrors, showError, showResult } from "./notices.js";
 import { describeRow, forgetPreviews, renewPreview } from "./previews.js";
 import { Search } from "./search.js";
 
@@ -173,7 +173,10 @@ export async function reloadTree(prefix = root.prefix, nextQuery = query) {
   const open = openPrefixes(root);
   const isSameList = prefix === root.prefix && isSameQuery(nextQuery, query);
   resetTree(prefix);
-  if (!isSameList) checkedBeforeReset = [];
+  if (!isSameList && checkedBeforeReset.length > 0) {
+    showResult(`The list has changed, so your selection of ${formatCount(checkedBeforeReset.length, "item")} has ended.`);
+    checkedBeforeReset = [];
+  }
   query = nextQuery;
   const list = root;
   if (isTextQuery(query)) {
@@ -190,6 +193,17 @@ export async function reloadTree(prefix = root.prefix, nextQuery = query) {
     if (selectedKey !== null) await revealKey(selectedKey);
   }
   if (list === root) checkAgain();
+}
+
+/** Show what the user has restored, without the change feed. The folders keep their pages, and the user their place. */
+export async function showOwnChanges() {
+  if (search !== null || !root.isListed) return byId("view-keys").hidden ? resetTree() : reloadTree();
+
+  forgetCount(byId("count-all"));
+  markStale(root, true);
+  await refreshFolder(root).catch((error) => showError("list-alert", error));
+  if (selectedKey === null) render();
+  else await revealKey(selectedKey).finally(render);
 }
 
 /** Check what was checked before a reset, and say if some of it has no row in the new list. */
@@ -248,6 +262,7 @@ export function stopSearch() {
  */
 export function updateTree(key, metadata) {
   getPath(key).forEach((folder) => folder.count?.recount());
+  forgetCount(byId("count-all"));
   const belongsInList = key.startsWith(root.prefix) && (search === null || search.pattern.test(key));
   if (belongsInList) updateFolder(root, key, metadata);
   render();
@@ -261,6 +276,7 @@ export function updateTree(key, metadata) {
 export function removeFolder(prefix) {
   const path = getPath(prefix);
   path.forEach((folder) => folder.count?.recount());
+  forgetCount(byId("count-all"));
   for (let level = path.length - 1; level > 0; level -= 1)
     if (path[level].prefix === prefix || path[level].isEmpty) path[level - 1].items.delete(path[level].prefix);
   render();
@@ -442,15 +458,19 @@ export async function refreshTree(prefix, changes) {
 /** @param {import("./watcher.js").Change} change */
 function applyChangeToMatches(change) {
   const match = root.items.get(change.key);
-  const applies = match ? change.version >= match.version : !search.isFull && search.pattern.test(change.key);
+  const applies = match ? change.version >= match.version : !change.deleted && search.admit(change.key);
   if (applies) updateFolder(root, change.key, change.deleted ? null : change);
 }
 
-/** @param {Folder} folder */
-function markStale(folder) {
-  folder.markCountStale();
+/**
+ * @param {Folder} folder
+ * @param {boolean} isOwnChange
+ */
+function markStale(folder, isOwnChange = false) {
+  if (isOwnChange) folder.count?.recount();
+  else folder.markCountStale();
   folder.isStale = folder.listing !== null;
-  for (const item of folder.items.values()) if (item instanceof Folder) markStale(item);
+  for (const item of folder.items.values()) if (item instanceof Folder) markStale(item, isOwnChange);
 }
 
 /**

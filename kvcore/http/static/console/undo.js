@@ -8,12 +8,13 @@
 import { Problem } from "./api.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction } from "./confirm.js";
+import { download } from "./copy.js";
 import { button, byId, element } from "./elements.js";
 import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry, undoDeletion, undoRename, writeEntry } from "./entries.js";
 import { formatCount, formatKey, formatSentence } from "./format.js";
-import { clearNotices, showError, showResult } from "./notices.js";
+import { clearNotices, runTask, showError, showResult } from "./notices.js";
 import { hasContent } from "./ownchanges.js";
-import { reloadTree, resetTree } from "./tree.js";
+import { showOwnChanges } from "./tree.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
 /** @typedef {import("./entries.js").UndoPage} UndoPage */
@@ -38,7 +39,8 @@ const REASONS = { changed: "It was written after the deletion.", expired: "It ha
 export function offerUndo(text, deleted) {
   // After a lost response, the user may delete the same versions again. One "Undo" is enough for both attempts.
   const subject = deleted.map((each) => (typeof each === "string" ? each : each.entry.version + each.entry.key)).join("\n");
-  showResult(text, deleted.length > 0 ? () => void undo(deleted) : null, subject);
+  const isOnlyCopy = deleted.some((each) => typeof each !== "string");
+  showResult(text, deleted.length > 0 ? { run: () => void undo(deleted), subject, isOnlyCopy } : undefined);
 }
 
 /**
@@ -52,44 +54,55 @@ export async function undo(deleted) {
   let [restored, restoredBefore, skipped] = [0, 0, 0];
   /** The deletions with covered keys, and the later deletions that cover them. @type {Set<string>} */
   const overlapping = new Set();
-  let failure = null;
-  clearNotices();
-  showResult("Restoring…");
-  try {
+  /** The skipped entries that only this page has. @type {Entry[]} */
+  const unsaved = [];
+  let isNeedless = true;
+
+  const restoreAll = async (/** @type {(text: string) => void} */ showProgress) => {
+    showProgress("Restoring…");
     for (; rest.length > 0; rest.shift()) {
       for await (const page of typeof rest[0] === "string" ? undoDeletion(rest[0]) : [await writeBack(rest[0])]) {
+        if (page === null) continue;
+        isNeedless = false;
         restored += page.restored;
         restoredBefore += page.already_restored;
         skipped += page.skipped;
+        if (page.skipped > 0 && typeof rest[0] !== "string") unsaved.push(rest[0].entry);
         for (const { key, reason, detail, covered_by: laterId } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
           lines.push(`${formatKey(key)}: ${laterId ? "A later deletion covers it." : formatSentence(detail) || REASONS[reason]}`);
         for (const { covered_by: laterId } of page.skipped_keys) if (laterId) overlapping.add(laterId).add(rest[0]);
-        showResult(`Restoring… ${formatCount(restored, "key")} so far.`);
+        showProgress(`Restoring… ${formatCount(restored, "key")} so far.`);
       }
     }
-  } catch (error) {
+  };
+  clearNotices();
+  const failure = await runTask("Restoring…", restoreAll).catch((error) => {
     if (!(error instanceof Problem)) throw error;
-    failure = error;
     if (error.type === "/problems/not-in-history") rest.shift(); // a retry would fail too, and block the others
-  }
+    return error;
+  });
+
   if (skipped > lines.length && lines.length > 0) lines.push(`${(skipped - lines.length).toLocaleString("en")} more.`);
+  const downloadAll = () => unsaved.forEach(({ key, value }) => download(new Blob([value]), key));
   const report = [
     skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
     lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
     overlapping.size > 0 ? button("Undo the later deletion too", () => void undoNewestFirst([...overlapping])) : null,
+    unsaved.length > 0 ? button(`Download ${formatCount(unsaved.length, "old value")}`, downloadAll) : null,
   ];
   const isInList = !byId("view-deletions").hidden;
   const alertId = isInList ? "deletions-alert" : "delete-alert";
   // The other alert is above the tree, which another view or an open key can hide.
   if ((failure || skipped > 0) && !isInList && !byId("browser").checkVisibility()) await showTreeView();
+  const doubt = failure?.isUncertain ? ", and perhaps more" : "";
   const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
   const remark = restoredBefore > 0 ? ` An earlier undo had restored ${formatCount(restoredBefore, "key")}.` : "";
-  offerUndo(`Restored ${formatCount(restored, "key")}.${remark}${advice}`, rest);
+  if (isNeedless && !failure) showResult("There is nothing to undo, because the change was not made.");
+  else offerUndo(`Restored ${formatCount(restored, "key")}${doubt}.${remark}${advice}`, rest);
   if (failure) showError(alertId, failure, ...report);
   else if (skipped > 0) showError(alertId, ...report);
   document.dispatchEvent(new Event("keysrestored"));
-  if (byId("view-keys").hidden) resetTree();
-  else await reloadTree();
+  await showOwnChanges();
   if (rest.length > 0) byId("undo").focus();
 }
 
@@ -111,7 +124,7 @@ function showTreeView() {
  * Write an entry again, unless it has expired or its key has changed since.
  *
  * @param {Removal} removal
- * @returns {Promise<UndoPage>}
+ * @returns {Promise<UndoPage | null>} null: the key still has the entry, because the change has never reached the node
  */
 async function writeBack({ entry, replacement, movedFrom }) {
   const nothing = { restored: 0, already_restored: 0, skipped: 0, skipped_keys: [] };
@@ -120,7 +133,7 @@ async function writeBack({ entry, replacement, movedFrom }) {
 
   const readPresent = () => readEntry(entry.key, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS });
   const leave = (/** @type {Entry | null} */ present, detail = "") => {
-    if (present?.version === entry.version) return skip("kept", "it still has its value");
+    if (present?.version === entry.version) return null;
     return hasContent(present, entry) ? { ...nothing, already_restored: 1 } : skip("changed", detail);
   };
   const present = replacement ? await readPresent() : null;
@@ -129,8 +142,10 @@ async function writeBack({ entry, replacement, movedFrom }) {
 
   const movesBack = present !== null && movedFrom !== undefined;
   try {
-    if (movesBack) await undoRename(entry, present, movedFrom);
-    else await writeEntry(entry, present === null ? { isNew: true } : { version: present.version });
+    const condition = present === null ? { isNew: true } : { version: present.version };
+    const version = await (movesBack ? undoRename(entry, present, movedFrom) : writeEntry(entry, condition));
+    // After a lost response, `writeEntry` takes a key that already has the content for a success.
+    if (version === entry.version) return null;
   } catch (error) {
     if (!(error instanceof Problem) || ![400, 412, 413, 422].includes(error.status)) throw error;
     if (error.status !== 412) return skip("refused", error.message);

@@ -60,7 +60,6 @@ export function startValueField() {
     if (isJson(editor.text)) editor.replace(indentJson(editor.text));
     editor.focus();
   });
-  byId("replace").addEventListener("click", () => replaceValue(new Uint8Array(), "text/plain"));
   new ResizeObserver(() => requestAnimationFrame(showHexDump)).observe(byId("hex"));
 }
 
