@@ -13,7 +13,7 @@ from litestar.utils.path import normalize_path
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.config.settings import AuthSettings
 from kvcore.errors import ForbiddenError, KvcoreError, UnauthenticatedError, UnavailableError
-from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
+from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin, opens_page
 from kvcore.http.forwarding import is_remote
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
@@ -36,6 +36,8 @@ AccessRule = Literal["open", "token", "admin", "all-keys"]
 """
 OpenSetting = Literal["open_console", "open_docs", "open_health", "open_metrics"]
 """`opt["open_if"]` of a route: if this setting in `[auth]` is true, the route needs no token."""
+SIGNS_IN: Final = "kvcore.signs_in"
+"""A key in `opt` of a route: its handler also gets the browsers that open it without a token, and must refuse them."""
 
 _GRANT: Final = "kvcore.grant"
 _KEY: Final = "kvcore.key"
@@ -132,6 +134,9 @@ class RequestAuthorizer:
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
             raise report_authenticator_bug(authenticator, error) from None
 
+        if grant is None and self._offers_sign_in(scope):
+            scope[SIGNS_IN] = True  # type: ignore[typeddict-unknown-key]  # applications may add keys
+            return ANONYMOUS
         if grant is None:
             hint = "send it as `Authorization: Bearer …`, or as the password of Basic authentication"
             raise _build_refusal(scope, f"this needs a valid token: {hint}")
@@ -144,6 +149,10 @@ class RequestAuthorizer:
         elif rule == "all-keys":
             grant.check("read" if scope["method"] in _READ_METHODS else "write", "")
         return grant
+
+    def _offers_sign_in(self, scope: HTTPScope) -> bool:
+        handler = self._routes.find(scope["path"]).get(scope["method"])
+        return handler is not None and SIGNS_IN in handler.opt and opens_page(dict(scope["headers"]))
 
     def _find_rule(self, method: str, path: str) -> AccessRule:
         """Return the rule of the handler that serves a request.
@@ -195,6 +204,11 @@ def get_grant(scope: Any) -> Grant:
     """Return what an authorized request may do."""
     grant: Grant = scope[_GRANT]
     return grant
+
+
+def needs_sign_in(scope: Any) -> bool:
+    """Return True if a request has no valid token, and has reached its handler only because of `SIGNS_IN`."""
+    return SIGNS_IN in scope
 
 
 def set_request_key(scope: Any, key: str) -> None:

@@ -44,6 +44,11 @@ def may_be_cross_origin(headers: Mapping[bytes, bytes]) -> bool:
     return is_from_browser(headers) and headers.get(b"sec-fetch-site") not in _OWN_SITES
 
 
+def opens_page(headers: Mapping[bytes, bytes]) -> bool:
+    """Return True if a browser sends a GET in order to show the response in a window."""
+    return is_from_browser(headers) and _may_be_link(headers) and b"text/html" in headers.get(b"accept", b"")
+
+
 def get_page_headers(headers: Mapping[bytes, bytes]) -> tuple[bytes | None, bytes | None, bytes | None]:
     """Return the headers that tell which page has caused a request: `Sec-Fetch-Site`, `Origin` and `Referer`."""
     return headers.get(b"sec-fetch-site"), headers.get(b"origin"), headers.get(b"referer")

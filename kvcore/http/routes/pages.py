@@ -26,9 +26,10 @@ from litestar.router import Router
 from litestar.static_files import create_static_files_router
 from litestar.types import ASGIApp
 
+from kvcore.http.auth import SIGNS_IN, needs_sign_in
 from kvcore.http.openapi import DOCS_ACCESS
 from kvcore.http.problems import explain
-from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.http.responses import NO_CACHE, NO_STORE, Response, make_response
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.wire.problems import PROBLEMS
 
@@ -46,16 +47,14 @@ _MEDIA_TYPES: Final = {
     ".js": b"text/javascript; charset=utf-8",
     ".svg": b"image/svg+xml",
 }
-_INLINE_SCRIPT: Final = re.findall("<script>(.*)</script>", (_STATIC / "console" / _PAGE).read_text("utf-8"))[0]
-# The page runs only its inline script and the console's files, sends requests only to this node, and cannot be
-# shown in a frame.
-_POLICY: Final = (
-    b"default-src 'none'; script-src 'self' 'sha256-%s'; style-src 'self'; img-src 'self' data:; connect-src 'self';"
-    b" base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
-) % b64encode(sha256(_INLINE_SCRIPT.encode()).digest())
+_SIGN_IN: Final = (_STATIC / "sign-in.html").read_bytes()
+# A page runs only its inline script and the console's files, sends requests only to this node, and cannot be shown in a
+# frame. The placeholders are the sources of scripts and of styles.
 _PAGE_HEADERS: Final = (
-    b"content-security-policy: %s\r\nreferrer-policy: no-referrer\r\ncross-origin-opener-policy: same-origin\r\n"
-) % _POLICY
+    b"content-security-policy: default-src 'none'; script-src %s; style-src %s; img-src 'self' data:; connect-src 'self';"
+    b" base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'\r\n"
+    b"referrer-policy: no-referrer\r\ncross-origin-opener-policy: same-origin\r\n"
+)
 _ASSET_HEADERS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
 
@@ -116,14 +115,21 @@ def _console_handlers() -> list[HTTPRouteHandler]:
     digest = _digest(files)
     # The URL of each file contains the digest of all files, so browsers can cache the files forever.
     page = files.pop(_PAGE).replace(b"/VERSION/", b"/%s/" % digest.encode())
+    page_headers = _PAGE_HEADERS % (b"'self' " + _hash_inline(b"script", page), b"'self'")
+
+    # The sign-in page adds the console's scripts itself, which 'strict-dynamic' allows.
+    sign_in_sources = (_hash_inline(b"script", _SIGN_IN) + b" 'strict-dynamic'", _hash_inline(b"style", _SIGN_IN))
+    sign_in_headers = _PAGE_HEADERS % sign_in_sources + b'www-authenticate: Bearer realm="kvcore"\r\n' + NO_STORE
 
     # The editor is not part of that digest, because some nodes lack it. So browsers must revalidate the editor.
     editor = _EDITOR.read_bytes() if _EDITOR.is_file() else _NO_EDITOR
     editor_digest = _digest({_EDITOR.name: editor})
 
-    @get("/", include_in_schema=False, opt=_CONSOLE_ACCESS)
+    @get("/", include_in_schema=False, opt=_CONSOLE_ACCESS | {SIGNS_IN: True})
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
-        return _respond_if_changed(request, _PAGE, page, digest, _PAGE_HEADERS)
+        if needs_sign_in(request.scope):
+            return make_response(_SIGN_IN, _media_type(_PAGE), sign_in_headers, status=401)
+        return _respond_if_changed(request, _PAGE, page, digest, page_headers)
 
     @get("/console/{version:str}/{name:str}", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def asset(request: Request[Any, Any, Any]) -> ASGIApp:
@@ -150,6 +156,12 @@ def _respond_if_changed(
     if digest in request.headers.get("if-none-match", ""):  # a proxy that compresses adds to the ETag
         return Response(304, headers)
     return make_response(content, _media_type(name), headers)
+
+
+def _hash_inline(tag: bytes, page: bytes) -> bytes:
+    """Return the source by which a Content-Security-Policy allows the first element of a page with this tag."""
+    content = re.findall(rb"<%s[^>]*>(.*?)</%s>" % (tag, tag), page, re.DOTALL)[0]
+    return b"'sha256-%s'" % b64encode(sha256(content.replace(b"\r\n", b"\n")).digest())  # browsers hash after parsing
 
 
 def _digest(files: dict[str, bytes]) -> str:
