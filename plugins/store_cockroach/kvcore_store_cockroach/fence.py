@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from kvcore.plugin import ClockSkewError, UnavailableError, Version, exponential_delays, version_ms
@@ -51,5 +52,6 @@ async def _wait_for_writers(database: Database) -> None:
         delay_s = next(delays)
         await asyncio.sleep(delay_s)  # the database does not announce the end of a transaction, so poll
         if delay_s == _MAX_POLL_S:
-            await database.run("end_frozen", {"only_blockers": False})
+            with suppress(UnavailableError):  # the user may lack the privilege, and `writers` reports an outage
+                await database.run("end_frozen", {"only_blockers": False})
         writers.intersection_update(await database.run("writers"))

@@ -5,7 +5,7 @@ This module bypasses the cursors of psycopg, which would use more CPU time than 
 
 PostgreSQL runs its idle timeout only from a Sync message until the end of the next message. So a Sync precedes large
 parameters in a transaction: if the node freezes while it sends them, the server releases its locks. If the node freezes
-between two other messages, no timeout of the server helps, and the nodes that wait run end_frozen.sql.
+between two other messages, no timeout of the server helps, and the nodes that wait end its session: see `frozen`.
 """
 
 import re

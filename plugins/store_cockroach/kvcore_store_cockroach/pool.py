@@ -21,7 +21,7 @@ import math
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from itertools import count, cycle
 from typing import Any, Final
 from weakref import WeakSet
@@ -33,7 +33,6 @@ from psycopg_pool import AsyncConnectionPool
 
 from kvcore.plugin import (
     IdentityTracker,
-    KvcoreError,
     PoolStats,
     ReadOnlyError,
     RejectedByStoreError,
@@ -51,6 +50,7 @@ from kvcore_store_cockroach.errors import (
     translate_errors,
     unavailable,
 )
+from kvcore_store_cockroach.frozen import end_frozen_blockers
 from kvcore_store_cockroach.servers import Servers
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import is_write
@@ -86,8 +86,6 @@ _MIN_REPLY_WAIT_S: Final = 0.02
 """An abandoned statement gets at least this long. If this process was the slow side, the reply has already arrived."""
 _READ_ONLY_RETRY_S: Final = 1.0
 """While the database stays read-only, one connection is replaced at this interval, to find a server that can write."""
-_BLOCKED_S: Final = 0.5
-"""A statement that takes longer than this may be waiting for the locks of a frozen node."""
 _STALLED: Final = "commits of the database wait for a synchronous standby: start the standby, or replace it"
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
 
@@ -140,7 +138,7 @@ class Database:
         logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
         await self._pool.open()
         self._start_task(self.servers.run())
-        self._start_task(self._end_frozen_blockers())
+        self._start_task(end_frozen_blockers(self._settings, self._connections))
 
     async def aclose(self) -> None:
         """Close all connections. Those in use are closed after their statement."""
@@ -326,16 +324,6 @@ class Database:
             if connection.is_busy:
                 await connection.close()
             await self._pool.putconn(connection)
-
-    async def _end_frozen_blockers(self) -> None:
-        """Run end_frozen.sql regularly while a statement is slow. CockroachDB ends such sessions itself."""
-        while self.server is None or self.server.kind == "PostgreSQL":
-            await asyncio.sleep(_BLOCKED_S)  # the server does not tell a statement that it waits for a lock
-            slow_before = time.monotonic() - _BLOCKED_S
-            if any(connection.is_busy and connection.waiting_since < slow_before for connection in self._connections):
-                with suppress(KvcoreError, TimeoutError):  # the slow call reports a server that fails
-                    async with asyncio.timeout(Target.from_settings(self._settings).timeout_s):
-                        await self.run("end_frozen", {"only_blockers": True})
 
     async def _give_up(self, connection: Connection) -> None:
         """Close a connection, record that its server has failed, and look for a new primary."""

@@ -63,7 +63,10 @@ def address(request, database, test_db):
 @asynccontextmanager
 async def open_wired(address, settings):
     wire = Wire(address)
-    async with wire.serve() as host, open_store(msgspec.structs.replace(settings, hosts=(host,), max_connections=1)) as store:
+    async with (
+        wire.serve() as host,
+        open_store(msgspec.structs.replace(settings, hosts=(host,), max_connections=1)) as store,
+    ):
         await store.apply([put("prepared")])
         yield store, wire
 
@@ -154,18 +157,59 @@ async def test_a_node_that_freezes_in_a_pipeline_does_not_keep_its_locks(address
 
 
 @pytest.mark.slow
+async def test_a_node_whose_whole_pool_waits_frees_the_key(address, test_db):
+    async with open_wired(address, test_db) as (remote, wire), open_wired(address, test_db) as (waiter, _):
+        wire.freeze_at = lambda data: data.rfind(VALUE)
+        task = asyncio.create_task(commit(remote))
+        await asyncio.wait_for(wire.is_frozen.wait(), 10)
+        try:
+            await asyncio.wait_for(asyncio.gather(*(waiter.apply([put(KEY, number)]) for number in (7, 8, 9))), 5)
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+
+class SlowWire(Wire):
+    """Takes seconds for the bytes of `VALUE`."""
+
+    async def forward(self, data, sink, *, is_request):
+        head, marker, rest = data.partition(VALUE)
+        await super().forward(head, sink, is_request=is_request)
+        if marker:
+            self.is_frozen.set()
+            await asyncio.sleep(2.5)  # the slowness under test
+            await super().forward(marker + rest, sink, is_request=is_request)
+
+
+@pytest.mark.slow
+async def test_a_fence_does_not_end_the_upload_of_a_large_value(address, test_db, store):
+    wire = SlowWire(address)
+    async with wire.serve() as host, open_store(msgspec.structs.replace(test_db, hosts=(host,))) as remote:
+        task = asyncio.create_task(remote.apply([put(KEY, 1, bytes(200_000) + VALUE)]))
+        await asyncio.wait_for(wire.is_frozen.wait(), 10)
+        await store.add_prefix_fence("other/", version(7))
+        await asyncio.wait_for(task, 20)
+        assert remote.pool().retries == 0
+
+
+@pytest.mark.slow
+async def test_a_user_who_may_end_no_session_can_still_add_a_fence(test_db, unprivileged, execute, caplog):
+    await execute("REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")
+    async with open_store(unprivileged) as store, await connect(test_db, test_db.hosts[0]) as blocker:
+        await blocker.execute("BEGIN; INSERT INTO kvcore_entries VALUES ('z', '', NULL, ''); SELECT FROM kvcore_fences")
+        calls = asyncio.gather(store.add_prefix_fence("other/", version(7)), store.apply([put("z")]))
+
+        async def has_warned():
+            return "cannot end the sessions of frozen nodes" in caplog.text
+
+        await eventually(has_warned)
+        await blocker.rollback()
+        await calls
+
+
+@pytest.mark.slow
 async def test_a_large_value_on_a_slow_link_gets_the_time_of_its_deadline(address, test_db, store):
     """A node that waits for the key does not take the sender for frozen."""
-
-    class SlowWire(Wire):
-        async def forward(self, data, sink, *, is_request):
-            head, marker, rest = data.partition(VALUE)
-            await super().forward(head, sink, is_request=is_request)
-            if marker:
-                self.is_frozen.set()
-                await asyncio.sleep(3.5)  # the slowness under test
-                await super().forward(marker + rest, sink, is_request=is_request)
-
     wire = SlowWire(address)
     transaction = msgspec.structs.replace(locking(KEY), deadline_s=20)
     writes = Commit([put(KEY, 1, bytes(50_000) + VALUE)], to_save({bytes(32): b""}))

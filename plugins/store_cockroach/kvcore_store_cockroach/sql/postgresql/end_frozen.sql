@@ -7,7 +7,7 @@ WHERE datname = current_database()
     AND usename = session_user
     AND state = 'active'
     AND wait_event = 'ClientRead'
-    AND state_change < clock_timestamp() - interval '2 s'
+    AND state_change < clock_timestamp() - interval '1 s'
     AND query !~* '^[[:space:]]*COPY' -- a restore
     AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'kvcore_entries'::regclass AND mode = 'RowExclusiveLock')
     AND (
