@@ -57,7 +57,10 @@ class Response:
         parser = self._parser = httptools.HttpResponseParser(self)
         # Accept the sloppy lines that aiohttp accepts. These only endanger a server that passes a message on.
         parser.set_dangerous_leniencies(
-            lenient_headers=True, lenient_optional_cr_before_lf=True, lenient_spaces_after_chunk_size=True
+            lenient_headers=True,
+            lenient_chunked_length=True,
+            lenient_optional_cr_before_lf=True,
+            lenient_spaces_after_chunk_size=True,
         )
         head_bytes = 0
 
@@ -78,8 +81,10 @@ class Response:
         finally:
             del self._parser  # a cycle would keep the body in memory until the next garbage collection
 
+        # The end of the connection can end a body. Directly after the head, it would look like an empty value.
         has_stated_end = "content-length" in self.headers or "transfer-encoding" in self.headers
-        if not self._is_complete and (has_stated_end or not self.status):
+        may_be_cut = not self.body.tell() and self.status in (0, 200)
+        if not self._is_complete and (has_stated_end or may_be_cut):
             raise ConnectionError("the connection was closed before the end of the response")
 
     def on_message_begin(self) -> None:

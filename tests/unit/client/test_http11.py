@@ -28,7 +28,7 @@ def generate(rng):
     status = rng.choice([200, 200, 201, 204, 304, 404, 503])
     version = rng.choice(["1.1", "1.1", "1.0"])
     framing = rng.choice(["length", "close", *["chunked"] * (version == "1.1")])
-    body = rng.choice([b"", OK, b"0\r\n\r\n", rng.randbytes(rng.randrange(60))])
+    body = rng.choice([b"" if framing != "close" else b"1", OK, b"0\r\n\r\n", rng.randbytes(rng.randrange(1, 60))])
 
     lines = [f"HTTP/{version} {status} {rng.choice(['OK', 'Not Found', ''])}"]
     others = [
@@ -84,6 +84,16 @@ def test_generated_responses_in_any_pieces_and_cut_at_every_byte(seed):
             if framing != "close" or cut < len(data) - len(expected[2]):
                 with pytest.raises(ConnectionError, match="closed before the end"):
                     parse([data[:cut]], method)
+
+
+def test_a_connection_that_ends_after_the_head_gives_no_empty_value():
+    with pytest.raises(ConnectionError, match="closed before the end"):
+        parse([b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n"])
+
+
+def test_chunks_count_more_than_a_length():
+    head = b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"
+    assert parse([head + b"2\r\nab\r\n0\r\n\r\n"]).body.getvalue() == b"ab"
 
 
 def test_an_interim_response_is_skipped():
