@@ -119,6 +119,7 @@ def _copy_prefix(
             check_feed(client, source)
 
     verb = "moved" if is_move else "copied"
+    risk = "" if is_move or overwrite else ". It skips the targets that exist, so the copies are then from two moments"
     counts = {verb: 0, "skipped": 0, "failed": 0}
     with connection.open(retries=long_retries()) as client, progress_bar(f"keys {verb}") as update_progress:
         copier = Copier(client, source, target, is_move, overwrite)
@@ -138,10 +139,8 @@ def _copy_prefix(
                     update_progress(counts[verb])
         except KeyboardInterrupt, KvcoreError:
             if counts[verb]:
-                # Without --overwrite, a second copy would mix two snapshots.
-                option = "" if is_move or overwrite else " with --overwrite"
                 print_message(
-                    f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again{option}"
+                    f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again{risk}"
                 )
             raise
 
