@@ -6,8 +6,9 @@ results, and a deletion by prefix could miss them.
 A replayed write has an old version, so it must pass the prefix fences and the purge horizon: see `Mutation.restored`.
 The node therefore checks these bounds first, and skips a put whose key was deleted since, or may have been.
 
-A letter leaves the queue only if it is stored, or if a newer write has replaced it. A later delete of the key does not
-replace a put in this sense, and neither does the end of its TTL: only the user decides to give up such a value.
+A letter leaves the queue only if it is stored, or if a newer write has replaced it. A delete that the store already has
+does not replace a put in this sense, and neither does the end of its TTL: only the user decides to give up such a
+value. A delete that the user replays together with the put does.
 """
 
 import asyncio
