@@ -90,6 +90,10 @@ nav:
   - Operate:
       - docs/operate/troubleshooting.md
       - docs/operate/operations.md
+      - docs/operate/backups.md
+      - docs/operate/upgrade.md
+      - docs/operate/passwords.md
+      - docs/operate/recovery.md
       - docs/operate/damage.md
       - docs/operate/alerts.md
       - docs/operate/security.md

@@ -119,7 +119,7 @@ Each setting has a path, such as `http.port`. Its value comes from these sources
 
 A list is written as JSON in the environment and in flags: `KVCORE_QUEUE__RABBITMQ__HOSTS='["a:5672", "b:5672"]'`.
 kvcore never shows secrets. To read a secret from a file, add `_file` to the setting's name and give the path.
-You can [replace that file](../operate/operations.md#tokens-and-passwords) without a restart.
+You can [replace that file](../operate/passwords.md) without a restart.
 
 In the environment:
 

@@ -1,4 +1,4 @@
-"""Run the commands of "Tokens and passwords" in docs/operate/operations.md on real servers."""
+"""Run the commands of docs/operate/passwords.md on real servers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
 
-GUIDE = (Path(__file__).parents[2] / "docs/operate/operations.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "docs/operate/passwords.md").read_text(encoding="utf-8")
 NEW_PASSWORD = "second-4711"  # noqa: S105 - for private servers
 
 
@@ -39,7 +39,7 @@ def redis() -> Iterator[RedisServers]:
 
 def read_redis_blocks() -> list[list[str]]:
     """Return the lines of each block of commands in the section for Redis."""
-    section = GUIDE.partition("### Rotate the password of Redis")[2].partition("\n## ")[0]
+    section = GUIDE.partition("## Rotate the password of Redis")[2].partition("\n## ")[0]
     return [block.strip().splitlines() for block in re.findall(r"```console\n(.*?)```", section, re.DOTALL)]
 
 

@@ -19,7 +19,7 @@ from tests.support.fixtures import required
 from tests.support.kvctl import kvctl
 from tests.support.tokens import new_token, write_token_file
 
-GUIDE = (Path(__file__).parents[2] / "docs/operate/operations.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "docs/operate/backups.md").read_text(encoding="utf-8")
 KEYS = {"A": new_key(), "B": new_key(), "plaintext": "plaintext"}
 
 
