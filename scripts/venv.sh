@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Installs Debian packages and creates a virtual environment, for start.sh and environment.sh, which read this file with `.`.
-# Both define `fail`, which prints one line and exits.
+# Both define `fail`, which prints a message and exits.
 # Python gets -I, so that it imports nothing from the current folder, which other users may be able to write to.
 
 # A test compares this line with the classifiers in pyproject.toml.
@@ -64,16 +64,26 @@ choose_preferred_python() {
     fi
 }
 
-# Print the path of the preferred Python, or else of any Python on PATH that is new enough.
+# Print the path of the preferred Python, or else of any Python that is new enough.
+# The folder that the advice names need not be on PATH, where its programs would hide the system's openssl and python3.
 find_python() {
-    for name in "$(choose_preferred_python)" python3.15 python3.16 python3.17 python3.18 python3.19; do
+    folder=.local/python$tested_version
+    advised=${HOME:-}/$folder/bin/python$tested_version
+
+    for name in "$(choose_preferred_python)" python3.15 "$advised" python3.16 python3.17 python3.18 python3.19; do
         if "$name" -I -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
             require_venv_module "$name"
             command -v "$name"
             return
         fi
     done
-    fail "needs Python $tested_version on PATH; python3 is $(python3 -V 2>/dev/null || echo 'missing'). See docs/start/install.md"
+
+    fail "needs Python $tested_version on PATH; python3 is $(python3 -V 2>/dev/null || echo 'missing').
+To install it without root, get micromamba from https://mamba.readthedocs.io, run this command, and start again:
+
+    micromamba create --yes --prefix ~/$folder --channel conda-forge python=$tested_version
+
+That Python ignores your system's certificate authorities. See docs/start/install.md#versions-of-python"
 }
 
 # Run the Python $1 with the other arguments. A signal that ends this script also ends it and its children.

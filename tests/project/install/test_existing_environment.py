@@ -328,6 +328,22 @@ def test_a_tested_python_is_preferred(
     assert found.strip() == str(tmp_path / expected)
 
 
+def test_the_advised_python_is_found_without_a_change_of_path(tmp_path: Path) -> None:
+    """Without Python, the message has the guide's command, which installs into the user's home."""
+    command = ["/bin/sh", "-euc", 'fail() { echo "$*"; exit 1; }; . scripts/venv.sh; find_python']
+    variables = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
+    refusal = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
+
+    (advice,) = [line.strip() for line in refusal.stdout.splitlines() if line.startswith(" ")]
+    assert f"\n{advice}\n" in (ROOT / "docs/start/install.md").read_text()
+
+    python = tmp_path / advice.partition("--prefix ~/")[2].split()[0] / f"bin/python{TESTED_PYTHON}"
+    python.parent.mkdir(parents=True)
+    python.symlink_to(sys.executable)
+
+    assert run(*command, cwd=ROOT, **variables).strip() == str(python)
+
+
 def test_the_scripts_and_the_guides_name_the_python_of_the_classifiers() -> None:
     """A new version of Python is added everywhere at once."""
     assert f"tested_version={TESTED_PYTHON}\n" in (ROOT / "scripts/venv.sh").read_text()
