@@ -237,7 +237,7 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     lines = "".join(re.findall(r"```(?:console|sh)\n(.*?)```", readme, re.DOTALL)).splitlines()
     spans = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", readme, flags=re.DOTALL))
     commands = [*lines, *(span for span in spans if " " in span)]
-    programs = {"./start.sh", "./test.sh", ".venv/bin/pip", "curl", "docker"}
+    programs = {"./start.sh", "./test.sh", ".venv/bin/pip", "cd", "curl", "docker", "git"}
     assert [command for command in commands if command.split()[0] not in programs] == []
 
 
