@@ -129,7 +129,6 @@ nav:
       - docs/extend/deploy-plugins.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
-      - docs/extend/glossary.md
       - docs/extend/speed-guard.md
       - docs/extend/releases.md
       - Report a vulnerability: SECURITY.md

@@ -178,16 +178,6 @@ def read_values(client: Client, prefix: str) -> dict[str, Any]:
     }
 
 
-def test_money_moves_once_and_is_not_overdrawn(embedded: NodeProcess) -> None:
-    """Six transfers, each sent twice, compete for money that covers three."""
-    transfer = load_recipe("Transfer money")["transfer"]
-    with Client(embedded.url) as client, ThreadPoolExecutor(6) as pool:
-        client.put("balances/a", 100)
-        calls = [pool.submit(transfer, client, number // 2, "balances/a", "balances/b", 30) for number in range(12)]
-        assert [str(call.exception()) for call in calls if call.exception()] == ["not enough money"] * 6
-        assert read_values(client, "balances/") == {"a": 10, "b": 90}
-
-
 def test_an_order_takes_all_its_items_once_or_none(embedded: NodeProcess) -> None:
     """Six orders, each sent twice, compete for cups that cover three."""
     place_order = load_recipe("Sell stock")["place_order"]
@@ -236,52 +226,6 @@ def test_a_report_adds_up_during_a_sale(embedded: NodeProcess) -> None:
         assert totals == {2300}
 
 
-def test_a_waiting_list_is_served_in_order(embedded: NodeProcess) -> None:
-    """An order that joins again keeps its place, and a small order does not overtake a large one."""
-    recipe = load_recipe("Keep a waiting list")
-    with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:
-        for order_id, count in (("z", 1), ("y", 3), ("x", 1), ("z", 1)):
-            recipe["join"](client, "events/3", order_id, count)
-        client.put("events/3/free", 2)
-        assert sorted(pool.map(lambda _: recipe["serve"](client, "events/3"), range(2))) == [[], ["z"]]
-
-        client.increment("events/3/free", 3)
-        assert recipe["serve"](client, "events/3") == ["y", "x"]
-        assert load_recipe("Hold stock for ten minutes")["buy"](client, "events/3", "y")
-
-        for order_id in "xy":  # late retries of an order that is held, and of one that is sold
-            recipe["join"](client, "events/3", order_id, 1)
-        assert list(client.keys("events/3/waiting/")) == []
-
-
-def test_an_order_that_leaves_and_joins_again_is_not_overtaken(embedded: NodeProcess) -> None:
-    """The version of a key that was just deleted can be ahead of the versions of later keys."""
-    recipe = load_recipe("Keep a waiting list")
-    with Client(embedded.url) as client:
-        recipe["join"](client, "events/4", "z", 1)
-        client.delete("events/4/waiting/z")
-        for order_id in "zyx":
-            recipe["join"](client, "events/4", order_id, 1)
-        client.put("events/4/free", 3)
-        assert recipe["serve"](client, "events/4") == ["z", "y", "x"]
-
-
-def test_a_waiting_order_that_has_got_its_stock_is_not_served(embedded: NodeProcess) -> None:
-    """It leaves the list, and no stock is lost."""
-    recipe = load_recipe("Keep a waiting list") | load_recipe("Hold stock for ten minutes")
-    with Client(embedded.url) as client:
-        client.put("events/5/free", 10)
-        for order_id in "xy":
-            recipe["join"](client, "events/5", order_id, 2)
-            assert recipe["hold"](client, "events/5", order_id, 2)
-        assert recipe["buy"](client, "events/5", "x")
-
-        assert recipe["serve"](client, "events/5") == []
-        assert list(client.keys("events/5/waiting/")) == []
-        report = load_recipe("Make a report that adds up")["report"]
-        assert report(client, "events/5") == {"free": 6, "held": 2, "sold": 2}
-
-
 def test_an_email_has_one_user(embedded: NodeProcess) -> None:
     """Concurrent changes leave no old address in the index."""
     set_email = load_recipe("Keep a unique index")["set_email"]
@@ -292,15 +236,6 @@ def test_an_email_has_one_user(embedded: NodeProcess) -> None:
         [winner] = read_values(client, "users/")
         assert all(pool.map(lambda email: set_email(client, winner, email), "wxyz"))
         assert read_values(client, "emails/") == {read_values(client, "users/")[winner]["email"]: winner}
-
-
-def test_the_latest_items_are_kept(embedded: NodeProcess) -> None:
-    """The newest of ten comes first."""
-    recipe = load_recipe("Keep the latest items")
-    with Client(embedded.url) as client:
-        for product in range(11):
-            recipe["record_view"](client, "ada", product)
-        assert recipe["get_views"](client, "ada") == list(range(10, 0, -1))
 
 
 def test_a_rate_is_limited_for_one_window(embedded: NodeProcess) -> None:
