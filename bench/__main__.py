@@ -1,7 +1,5 @@
 """Measure kvcore and compare it with other systems. See docs/reference/benchmark.md."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -1,7 +1,5 @@
 """The part of the benchmark that compares work on many keys with etcd, over etcd's native gRPC interface."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The chart of the part `systems`. It has a white background, so it is legible on dark pages too."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from pathlib import Path

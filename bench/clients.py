@@ -1,7 +1,5 @@
 """The part of the benchmark that compares the Python client with redis-py."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """The part of the benchmark that puts the same load on kvcore and on other systems."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import product

@@ -1,7 +1,5 @@
 """Options, temporary files and backend servers, which all parts of the benchmark share."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

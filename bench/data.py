@@ -1,7 +1,5 @@
 """Keys and values, and direct access to kvcore's tables."""
 
-from __future__ import annotations
-
 import base64
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An empty ASGI application, which shows what HTTP alone costs in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any

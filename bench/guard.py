@@ -1,7 +1,5 @@
 """Detects slowdowns by comparing the instructions per request with a baseline."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Counts the instructions that a node runs for each kind of request, with Valgrind."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

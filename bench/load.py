@@ -1,7 +1,5 @@
 """Load generators: wrk for full load, and a small HTTP client for fixed rates and dependent requests."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

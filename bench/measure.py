@@ -1,7 +1,5 @@
 """Single measurements: throughput, CPU time, memory and latency."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

@@ -1,7 +1,5 @@
 """The parts of the benchmark, in the order in which they run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Final, NamedTuple

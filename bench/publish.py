@@ -4,8 +4,6 @@ The text between the lines `<!-- begin benchmark NAME -->` and `<!-- end benchma
 a part of the benchmark, or `capacity`. Other pages link to these figures, and do not copy them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The part of the benchmark that compares accepted and stored writes while the database is far away or down."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The part of the benchmark that checks the rates and latencies that kvcore is required to reach."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final

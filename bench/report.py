@@ -1,7 +1,5 @@
 """Saves and loads results, and formats them as tables."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path

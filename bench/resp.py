@@ -1,7 +1,5 @@
 """The part of the benchmark that compares the Redis protocol of a node with a Redis that is as durable."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Saved results, and the names and formats of their figures."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from statistics import median

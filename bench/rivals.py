@@ -1,7 +1,5 @@
 """The part of the benchmark for the cases that suit kvcore least: one connection, and large values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """The part of the benchmark that shows what a large store costs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import product

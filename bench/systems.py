@@ -1,7 +1,5 @@
 """The systems under test: how to start each one, and how to read and write a key."""
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

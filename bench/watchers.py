@@ -4,8 +4,6 @@ The watchers decode nothing. A real client, such as etcdctl, would spend more ti
 does, so the benchmark would measure that client.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import struct

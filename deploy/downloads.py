@@ -3,8 +3,6 @@
 The group `servers` is installed in .test/servers, and likewise the others. To remove a group, delete its folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import fcntl

@@ -9,8 +9,6 @@ The exit code is 0 only if the deleted block is gone and all other records are u
 All operations are batched and share one client session, so reads always see earlier writes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

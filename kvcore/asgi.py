@@ -1,7 +1,5 @@
 """kvcore as an ASGI application, for any ASGI server or as a part of another application."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import AsyncIterator, Mapping

@@ -29,8 +29,6 @@ the floor above a write that the store has rejected, so that a slow node cannot 
 afterwards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ tox knows only exit codes, so it calls an environment "OK" even if every test wa
 verdicts with the results that tests/support/results.py records. All arguments go to tox.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

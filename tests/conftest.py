@@ -1,7 +1,5 @@
 """Fixtures for the production topology and its faults."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

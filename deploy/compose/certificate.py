@@ -1,7 +1,5 @@
 """Checks the certificate of NGINX before NGINX gets it."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path

@@ -6,8 +6,6 @@ update that has not started its new nodes yet.
 Containers run as different users, so all files are readable by everyone. Each container mounts only its own secrets.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

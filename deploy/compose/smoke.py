@@ -1,7 +1,5 @@
 """The job `smoke-test`: run `kvctl doctor --exercise`, and check that NGINX serves the nodes."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

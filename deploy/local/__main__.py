@@ -5,8 +5,6 @@ The variables CACHE_MAX_MEMORY (100mb) and CACHE_MAX_KEYS (10000) limit the cach
 ignored, so give settings with --set.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

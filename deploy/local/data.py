@@ -1,7 +1,5 @@
 """The folder in which `./start.sh local` keeps the database and the queues."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """All processes of the production topology, on free ports of 127.0.0.1 and in one temporary folder."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor

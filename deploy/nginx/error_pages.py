@@ -1,7 +1,5 @@
 """The error messages of NGINX, as problem documents like those of a node."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from kvcore.http.problems import explain, problem_body

@@ -1,7 +1,5 @@
 """Options of the NGINX configuration."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from ipaddress import ip_network

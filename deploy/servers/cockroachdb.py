@@ -1,7 +1,5 @@
 """A CockroachDB cluster of three nodes."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from pathlib import Path
 

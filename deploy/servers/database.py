@@ -1,7 +1,5 @@
 """The common interface of CockroachDB and PostgreSQL."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A group of servers that start, recover and stop together."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """NGINX with a custom configuration."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

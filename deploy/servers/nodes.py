@@ -1,7 +1,5 @@
 """Runs a node or a worker as a subprocess."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

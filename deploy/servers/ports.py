@@ -1,7 +1,5 @@
 """Allocates ports that stay available across server restarts."""
 
-from __future__ import annotations
-
 import random
 import socket
 from contextlib import suppress

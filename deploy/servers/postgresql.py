@@ -1,7 +1,5 @@
 """A single PostgreSQL server, and a primary with a standby for failovers."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

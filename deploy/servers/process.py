@@ -1,7 +1,5 @@
 """A server process that can be stopped, killed, paused and restarted."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import pwd

@@ -4,8 +4,6 @@ PostgreSQL starts a process for each connection, each in its own session, and Er
 Signals must reach all of them, or a paused database would keep responding.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Settings and database setup for the production profile on private servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

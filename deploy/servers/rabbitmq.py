@@ -1,7 +1,5 @@
 """A RabbitMQ cluster of three nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Redis with Sentinel: a master, two replicas and three sentinels."""
 
-from __future__ import annotations
-
 import secrets
 from importlib.util import find_spec
 from pathlib import Path

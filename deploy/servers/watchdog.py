@@ -3,8 +3,6 @@
 The watchdog is a child process that reads process ids from a pipe. The pipe closes however the parent ends.
 """
 
-from __future__ import annotations
-
 import atexit
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The example plugin, on a node of kvcore's fixtures. It need not be installed."""
 
-from __future__ import annotations
-
 import importlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The example application, on a node of kvcore's fixtures."""
 
-from __future__ import annotations
-
 import importlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How a plugin describes a backend to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from pkgutil import resolve_name

@@ -17,8 +17,6 @@ backend that is opened without a tracker works with any store. With a tracker, t
   id, so the queue stays in use. The queue reports a refusal in `objection`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from hashlib import sha256

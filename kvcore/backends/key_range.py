@@ -1,7 +1,5 @@
 """Ranges of keys. Their order is that of the bytes of UTF-8, which is also Python's order of strings."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

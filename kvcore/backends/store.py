@@ -1,7 +1,5 @@
 """The contract of a store."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The arguments of `Store.transact`. The core builds conditional writes, patches and atomic batches on it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import msgspec

@@ -11,8 +11,6 @@ a label. So one bad value does not fail the other keys of the same call. And a n
 patches the values that this wrapper has encoded.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import traceback

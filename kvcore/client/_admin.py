@@ -1,7 +1,5 @@
 """The administration of a node: `client.admin`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """The transport of `AsyncClient`, on aiohttp."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

@@ -8,8 +8,6 @@ lease. Processes that compute at the same time share one lease, and the first re
 Within a process, the callers of one key share a *flight*: its leader runs the function, and the others wait.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re

@@ -1,7 +1,5 @@
 """Calls that wait for a connection, and how they are joined into batches. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """Parsing the responses of a node."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime

@@ -8,8 +8,6 @@ write follows these rules:
 * If an earlier *part* of the call was sent, such as a page of a deletion, the outcome is "unknown". See `run_part`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """A cache backend and a session engine for Django. See docs/use/adapters.md."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

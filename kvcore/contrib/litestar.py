@@ -1,7 +1,5 @@
 """A store for Litestar's sessions, response cache and rate limits. See docs/use/adapters.md."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from copy import copy

@@ -16,8 +16,6 @@ the event loop later. Until then the request counts for `limits.concurrent_reque
 body could get other requests refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from types import UnionType
 from typing import Any, Final, cast, get_args, get_type_hints

@@ -1,7 +1,5 @@
 """Counts the body and the response of an ASGI request in its memory claim, so that no route has to do that itself."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from litestar.types import Receive, Send

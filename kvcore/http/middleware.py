@@ -6,8 +6,6 @@
 4. The request is counted in the metrics and logged, and its memory is freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Adapts requests and responses when another server or application runs kvcore, possibly below a path."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 from urllib.parse import quote, unquote

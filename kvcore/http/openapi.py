@@ -4,8 +4,6 @@ Litestar could also derive parameters and bodies from the signature of a handler
 itself, and less strictly than `kvcore.http.requests`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass

@@ -1,7 +1,5 @@
 """What handlers return: a complete response, which is a small ASGI application."""
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
 from typing import Any, Final

@@ -7,8 +7,6 @@ its clock shows 1000 ms and it reads a version with time 1200 and counter 0, its
 (2014).
 """
 
-from __future__ import annotations
-
 import logging
 import operator
 import secrets

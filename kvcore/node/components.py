@@ -1,7 +1,5 @@
 """The components that both a node and a worker use."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from kvcore.backends.authenticator import Authenticator

@@ -1,7 +1,5 @@
 """Checks the health of a node or worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Sequence

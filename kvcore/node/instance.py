@@ -1,7 +1,5 @@
 """A running node or worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence

@@ -24,8 +24,6 @@ their bodies while they wait for their turn, and an import must not block the wr
 Memory is never taken away from a request. If a slow client holds some, the timeouts of its connection free it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Files that are read again after each change, so that secrets and certificates can be replaced without a restart."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The state of the whole cluster: `/admin/cluster` and `/metrics/cluster`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Final
 

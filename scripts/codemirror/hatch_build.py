@@ -1,7 +1,5 @@
 """Builds the console's editor whenever Hatchling builds a package or an editable installation. See README.md."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from hashlib import sha256

@@ -5,8 +5,6 @@ links to gets a page of its own. Diagrams are drawn during the build, so the sit
 Zensical has no hooks for these steps, so this script prepares copies of the pages, and runs Zensical on the copies.
 """
 
-from __future__ import annotations
-
 import argparse
 import posixpath
 import re

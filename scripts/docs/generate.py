@@ -4,8 +4,6 @@ python scripts/docs/generate.py            write them
 python scripts/docs/generate.py --check    only compare; exit 1 and name the pages that differ
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator, Mapping

@@ -7,8 +7,6 @@ It needs Chromium, the font Inter, and for the cluster the servers of deploy.loc
 Run nothing else meanwhile: the figures are real.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import pickle

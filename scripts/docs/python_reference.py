@@ -1,7 +1,5 @@
 """Writes the reference of the Python API as plain Markdown, so that it can be read without building the site."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

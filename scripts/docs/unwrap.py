@@ -3,8 +3,6 @@
 python scripts/docs/unwrap.py FILE...
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Requests that many tests send, and what they read from the responses."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The nodes that the tests share. Each test uses keys of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 

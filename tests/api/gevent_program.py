@@ -1,7 +1,5 @@
 """An application under gevent: `gevent_program.py URL CA_FILE ORDER`. ORDER says when it applies the patches."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

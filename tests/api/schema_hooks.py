@@ -3,8 +3,6 @@
 Requests that break these rules are valid by the schema, and are refused all the same.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every method of the adapters for Django and Litestar reports its failure. `typescript/keyv.test.ts` covers Keyv."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The administration of a node over HTTP."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading, writing and deleting one key over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime

@@ -1,7 +1,5 @@
 """Tokens: what each one allows, how a request without one is refused, and that none is ever shown."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator

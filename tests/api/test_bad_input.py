@@ -1,7 +1,5 @@
 """Bad input over a socket: each request is refused with its own problem, and the node goes on."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from http.client import HTTPResponse

@@ -1,7 +1,5 @@
 """Batches over HTTP."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """`/changes` on real nodes: event streams, tokens, restarts and restores."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The Python client against real nodes. Its requests and retries are tested one by one in tests/unit/client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`put`, `memoize` and `update` keep generated values and their types exactly, or refuse them."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

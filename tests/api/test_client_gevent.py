@@ -1,7 +1,5 @@
 """`Client` under gevent, over HTTPS."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

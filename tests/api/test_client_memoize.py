@@ -1,7 +1,5 @@
 """`memoize` of the Python client. mypy checks each `assert_type`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The Python client in applications: forks, threads, event loops, cancellation, proxies and their own types."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import enum

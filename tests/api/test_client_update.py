@@ -1,7 +1,5 @@
 """`get_json` and `update` of the Python client. mypy checks each `assert_type`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

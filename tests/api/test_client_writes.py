@@ -1,7 +1,5 @@
 """Every call of the client that writes follows the same rules for outcomes and for the near cache."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

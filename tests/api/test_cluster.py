@@ -1,7 +1,5 @@
 """The cluster view of an embedded node: who may see it, and `kvctl status`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

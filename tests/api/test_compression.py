@@ -1,7 +1,5 @@
 """Reads and conditional writes through proxies that compress responses, and so change their ETags."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from secrets import token_hex
 

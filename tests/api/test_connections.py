@@ -1,7 +1,5 @@
 """Unusual use of a connection, byte for byte, and what it must not reach."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The pages for people: the web console and the API documentation."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from urllib.parse import urljoin

@@ -1,7 +1,5 @@
 """The cache backend for Django. `test_django_suite.py` runs Django's own tests."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import re

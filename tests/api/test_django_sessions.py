@@ -1,7 +1,5 @@
 """The session engine for Django. `test_django_suite.py` runs Django's own tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Django's own tests of cache backends and session engines, from the source distribution of the installed version."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The commands and programs of the README and of the guides, as a reader would run them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

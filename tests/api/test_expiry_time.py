@@ -1,7 +1,5 @@
 """A put can give the time when its key expires, instead of a TTL."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import httpx

@@ -1,7 +1,5 @@
 """The outcome of a write after each status that comes from a proxy, in the Python and the TypeScript client."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Random requests over a socket: nothing that a client sends makes a node fail, hang or grow."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import json

@@ -1,7 +1,5 @@
 """The commands and programs of docs/use/generated-clients.md, which generate and use clients from OpenAPI."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

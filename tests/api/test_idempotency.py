@@ -1,7 +1,5 @@
 """Idempotency keys: a request that is sent again gets its first response, and another request gets 422."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Counters, merge patches and comparisons of JSON."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

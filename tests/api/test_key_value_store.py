@@ -1,7 +1,5 @@
 """The store for py-key-value, on its own and below FastMCP."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

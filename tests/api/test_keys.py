@@ -1,7 +1,5 @@
 """Listing keys and deleting them by prefix, over HTTP. Listings during changes are tested with each store."""
 
-from __future__ import annotations
-
 import base64
 
 import httpx

@@ -1,7 +1,5 @@
 """kvctl against real nodes. What it prints is tested in tests/unit."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`kvctl cp` and `kvctl mv` against real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`kvctl edit` against a real node, with shell commands as editors."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `kvctl doctor --exercise` reports, and what it leaves. tests/plugins runs it on the SQL stores."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

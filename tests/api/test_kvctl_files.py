@@ -1,7 +1,5 @@
 """kvctl treats files as Unix tools do. A shell runs the commands, so that pipes and descriptors are real."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

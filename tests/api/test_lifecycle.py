@@ -1,7 +1,5 @@
 """Starting, stopping and restarting a node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

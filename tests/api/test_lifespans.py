@@ -1,7 +1,5 @@
 """A real node exits after SIGTERM, whatever the lifespan of a plugin does."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

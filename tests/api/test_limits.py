@@ -1,7 +1,5 @@
 """The limits of a node, over a socket. Their exact times are tested with a clock of their own in tests/unit/http."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from socket import create_connection, socket

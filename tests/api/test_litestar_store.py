@@ -1,7 +1,5 @@
 """The store for Litestar, on its own and below Litestar's middleware."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The locks of both clients and of kvctl, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import signal

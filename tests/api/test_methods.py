@@ -1,7 +1,5 @@
 """The methods of every path, as the API's own description lists them."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """The near cache on real nodes. `tests/consistency/simulation/near_cache.py` checks it under faults."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import threading

@@ -1,7 +1,5 @@
 """What the adapters do while a real node hangs or is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

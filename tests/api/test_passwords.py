@@ -1,7 +1,5 @@
 """No password of a server is shown by a node, a worker or kvctl."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

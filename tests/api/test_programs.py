@@ -1,7 +1,5 @@
 """Other HTTP clients as they are by default: what they send beside a request must not get it refused."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

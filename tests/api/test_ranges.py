@@ -1,7 +1,5 @@
 """Reading a part of a value (RFC 9110, section 14)."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """The raw form of the API: any key in the path or the query, any bytes in the body."""
 
-from __future__ import annotations
-
 import json
 import re
 

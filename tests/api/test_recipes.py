@@ -1,7 +1,5 @@
 """The code of docs/use/recipes.md on real nodes."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """`kvctl import redis://…` from a real Redis into a real node."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

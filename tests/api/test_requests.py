@@ -1,7 +1,5 @@
 """How a node reads queries, JSON bodies and cursors, and what it says when it refuses them."""
 
-from __future__ import annotations
-
 import base64
 import json
 

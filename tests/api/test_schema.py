@@ -1,7 +1,5 @@
 """The API against its own description: schemathesis makes requests from the schema and checks the responses."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`snapshot` and `kvctl export` show one moment of a store that changes."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

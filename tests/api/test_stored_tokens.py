@@ -1,7 +1,5 @@
 """Stored tokens through the clients and kvctl, and where their names appear."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator

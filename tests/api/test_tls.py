@@ -1,7 +1,5 @@
 """TLS on real nodes: the clients, renewal, and the limits."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

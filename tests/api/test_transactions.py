@@ -1,7 +1,5 @@
 """Transactions and patches over HTTP."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

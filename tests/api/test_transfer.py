@@ -1,7 +1,5 @@
 """`kvctl export` and `kvctl import` between real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -3,8 +3,6 @@
 The tests are in the folder `typescript`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

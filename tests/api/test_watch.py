@@ -1,7 +1,5 @@
 """The client and `kvctl watch` on the change feed of a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

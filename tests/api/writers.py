@@ -1,7 +1,5 @@
 """Clients that send one write after the other, until a node stops."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Chromium, a node, and its console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any, Final

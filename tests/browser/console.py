@@ -1,7 +1,5 @@
 """The console as people use it: its parts are found by their names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

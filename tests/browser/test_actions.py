@@ -1,7 +1,5 @@
 """The console does what the user sees and asks for: no more, no less, and with a way back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

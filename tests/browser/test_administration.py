@@ -1,7 +1,5 @@
 """Dead letters and settings in the console."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Keys view shows changes as they happen."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The console does what the user has chosen, or says why it cannot."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

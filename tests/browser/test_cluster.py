@@ -1,7 +1,5 @@
 """The cluster in the Status view."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

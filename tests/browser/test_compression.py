@@ -1,7 +1,5 @@
 """The console behind proxies that compress responses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditional edits: nobody overwrites a change that they have not seen."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Route, expect
 

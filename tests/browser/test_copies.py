@@ -1,7 +1,5 @@
 """Renaming, duplicating and exporting keys: every copy is exact."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

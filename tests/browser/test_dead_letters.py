@@ -1,7 +1,5 @@
 """Dead letters: one action for one tap, on the letter that the user means."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final

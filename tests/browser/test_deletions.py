@@ -1,7 +1,5 @@
 """The Deletions view: recent deletions by prefix, and undoing them."""
 
-from __future__ import annotations
-
 import re
 
 import httpx

@@ -1,7 +1,5 @@
 """The change feed with the browser's own `EventSource`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The keyboard keeps its place when the button that it has pressed goes away."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

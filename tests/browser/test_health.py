@@ -1,7 +1,5 @@
 """The health of the node in the console."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The history of a key, and undoing a deletion."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

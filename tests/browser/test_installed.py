@@ -1,7 +1,5 @@
 """The pages of a kvcore that was installed as users install it. The browser can reach no other host."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

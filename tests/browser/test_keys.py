@@ -1,7 +1,5 @@
 """Keys in the console: finding, reading, creating and deleting them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta

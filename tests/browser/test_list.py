@@ -1,7 +1,5 @@
 """The values in the list of keys, and the flat list."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Request, Route, expect
 

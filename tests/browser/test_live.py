@@ -1,7 +1,5 @@
 """The charts of the Status view."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

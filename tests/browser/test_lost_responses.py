@@ -1,7 +1,5 @@
 """A change whose response is lost is still the user's own, and can still be undone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

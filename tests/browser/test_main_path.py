@@ -1,7 +1,5 @@
 """The most important path through the console."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """The console's times, errors and results are true, and do not get in the way."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The pages of a node that is served below a path."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a page of another origin can do with a node."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Searching for any part of a name, and for a pattern."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """The examples that Swagger UI fills in work when they are sent unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The plain text area of a node that was installed without npm."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """Nothing of one token reaches the next, and the console shows the true state of its token."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final

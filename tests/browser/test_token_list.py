@@ -1,7 +1,5 @@
 """The Tokens view: creating, finding and revoking tokens."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

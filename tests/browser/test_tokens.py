@@ -1,7 +1,5 @@
 """Tokens in the console: asked for when needed, and kept for the tab alone."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The tree of keys: folders, links, columns, and deleting several keys."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """The TypeScript client in Chromium, without a bundler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer

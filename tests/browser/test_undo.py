@@ -1,7 +1,5 @@
 """The "Undo" of a deletion: how long it stays, and what it reports."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

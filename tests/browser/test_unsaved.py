@@ -1,7 +1,5 @@
 """Unsaved edits: the console asks before it replaces them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Values in the console: only edits change their bytes."""
 
-from __future__ import annotations
-
 import base64
 import json
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 A screenshot of each is kept in .screenshots.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

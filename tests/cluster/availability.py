@@ -1,7 +1,5 @@
 """Measures how long each kind of operation was interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A table of how long each fault interrupted each service."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.availability import Service

@@ -1,7 +1,5 @@
 """Runs a load while something fails, and checks the history."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@
 sessions, and the cache at rest.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from enum import StrEnum

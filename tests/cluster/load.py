@@ -3,8 +3,6 @@
 A seed decides which client asks for which key. Every value is unique.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Asks the servers directly whether they serve, for comparison with kvcore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import count

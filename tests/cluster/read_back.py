@@ -1,7 +1,5 @@
 """Reads every key from the store and the cache after the load has ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes that are accepted while the database is down are all applied afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

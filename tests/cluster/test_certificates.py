@@ -1,7 +1,5 @@
 """Replace every certificate, authority and password of a node and its three servers, under load."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

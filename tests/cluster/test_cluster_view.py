@@ -1,7 +1,5 @@
 """The cluster view of the production topology, through NGINX."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The console on the production topology: its status during outages, its secrets, and a conflict between nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Many clients increment one counter by its ETag: no increment is lost, and none counts twice."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

@@ -1,7 +1,5 @@
 """Kill an embedded node under load. `python -m tests.consistency.crash` does more of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.consistency.crash import crash

@@ -1,7 +1,5 @@
 """On PostgreSQL, a second process must have what the first has made the store depend on."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node with default settings, one of whose servers is 150 ms away."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor

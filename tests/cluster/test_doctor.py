@@ -1,7 +1,5 @@
 """`kvctl doctor` on the production profile finds what is wrong, and says what to do."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

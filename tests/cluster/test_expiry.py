@@ -1,7 +1,5 @@
 """Certificates that expire, with real servers and a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Kill or pause each server, node and worker under load, and check what the clients saw."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The example plugin follows the change feed in a worker and a node, on real servers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

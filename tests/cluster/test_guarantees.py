@@ -1,7 +1,5 @@
 """Races and faults that test one guarantee each, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

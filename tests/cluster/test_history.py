@@ -1,7 +1,5 @@
 """The checker of the fault tests finds each kind of broken guarantee."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

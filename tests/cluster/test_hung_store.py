@@ -1,7 +1,5 @@
 """The table "When a server is down" holds on real servers, for requests of every kind and size."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Services that share Redis and RabbitMQ, copies of a database, and failovers that only another process has seen."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The near cache on real servers serves no value more than 5 s after a newer one was stored, whatever fails."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

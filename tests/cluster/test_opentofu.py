@@ -1,7 +1,5 @@
 """docs/use/opentofu.md with the real program, on an embedded node and through NGINX on the production topology."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The lines of docs/use/programs.md, with the real programs, a token, and the production topology behind NGINX."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

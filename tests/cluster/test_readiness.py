@@ -1,7 +1,5 @@
 """A process is ready only after it has reached its store once."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -1,7 +1,5 @@
 """Redis clients on the local stack, through NGINX, while a node and the Redis master are killed."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

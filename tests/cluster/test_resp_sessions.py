@@ -1,7 +1,5 @@
 """A Django site with the settings of the guide keeps its sessions on the Redis port of two nodes behind NGINX."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

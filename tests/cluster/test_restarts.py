@@ -1,7 +1,5 @@
 """Restart nodes, workers and NGINX under load, as a deployment does: clients notice nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Replace the passwords of all servers while a node runs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the commands of docs/operate/passwords.md on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

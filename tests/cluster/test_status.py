@@ -1,7 +1,5 @@
 """During each single fault, real requests confirm all that the status says about what works."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping

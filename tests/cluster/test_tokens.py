@@ -1,7 +1,5 @@
 """Stored tokens on three nodes with real servers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Ordinary use of the production topology, through NGINX and through each node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """The example that stores the Unicode character database."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Upgrade a cluster under load to a build with one more column and one more field, and go back."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Servers are chosen by URL. No server runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore.errors import SettingsError

@@ -26,8 +26,6 @@ To record a history:
 * Move on to new keys after about 10,000 operations on each, since the memory grows with the square of that number.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from bisect import bisect_left, bisect_right

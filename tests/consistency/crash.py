@@ -1,7 +1,5 @@
 """Kill an embedded node under load, restart it, and check that it has every acknowledged write."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -5,8 +5,6 @@ unless ten newer ones are. Other clients each fill a prefix, delete it, write so
 the end, each key must have its last write, as if there had been no deletion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The checker accepts what is promised, and nothing else."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

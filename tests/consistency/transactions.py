@@ -1,7 +1,5 @@
 """A client for transactions, in the simulation and on real servers, and its histories for the register checker."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Sequence

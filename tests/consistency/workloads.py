@@ -4,8 +4,6 @@ The simulation and the run on real servers share them. They have their own keys,
 break an invariant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from abc import ABC, abstractmethod

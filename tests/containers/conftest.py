@@ -1,7 +1,5 @@
 """The containers of deploy/compose, started once for all tests."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 

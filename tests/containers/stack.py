@@ -1,7 +1,5 @@
 """deploy/compose as an operator uses it, in a clone that only its owner can read."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """deploy/compose on a Docker engine: it starts, works while a container is down, and stops."""
 
-from __future__ import annotations
-
 import json
 import re
 import uuid

@@ -1,7 +1,5 @@
 """First starts that fail, and the choice of the database. Each test has a new stack."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Each block of docs/deploy/container.md, pasted twice."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterator

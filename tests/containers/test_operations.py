@@ -1,7 +1,5 @@
 """What an operator does with deploy/compose after the first start, with the commands of the documentation."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Plugins in the containers, with the steps of docs/extend/deploy-plugins.md."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures that several tests of the deployment need."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

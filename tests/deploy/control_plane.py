@@ -1,7 +1,5 @@
 """A real Kubernetes control plane without machines: it admits and creates pods, but does not run them."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

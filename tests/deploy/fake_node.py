@@ -1,7 +1,5 @@
 """A stand-in for a node, which records the requests that reach it and can die or hang."""
 
-from __future__ import annotations
-
 from http.client import HTTPMessage, parse_headers
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from threading import Event, Thread

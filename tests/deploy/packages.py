@@ -1,7 +1,5 @@
 """Packages that npm fetches for a test."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A real NGINX with the rendered configuration, and a client that sends exactly the bytes it is given."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

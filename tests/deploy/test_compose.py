@@ -1,7 +1,5 @@
 """The files of deploy/compose are valid and fit kvcore. tests/containers starts them on a Docker engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Where servers are downloaded to, and what follows a failure. The real download is a part of each ./test.sh."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

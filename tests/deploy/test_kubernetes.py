@@ -1,7 +1,5 @@
 """deploy/kubernetes: Kubernetes and the operators accept the resources, and kvcore accepts the settings."""
 
-from __future__ import annotations
-
 import base64
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The commands of docs/deploy/kubernetes.md, against a real API server and its controllers."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

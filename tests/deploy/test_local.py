@@ -1,7 +1,5 @@
 """The options of `./start.sh local`. tests/project/install runs the script itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """What browsers get from NGINX itself: CORS headers, and no request for a password."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

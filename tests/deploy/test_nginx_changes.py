@@ -1,7 +1,5 @@
 """The change feed through NGINX."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

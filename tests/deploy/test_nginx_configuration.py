@@ -1,7 +1,5 @@
 """The options of `python -m deploy.nginx`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """What NGINX does when a node is down, dies or hangs: it repeats what is safe to repeat, and nothing else."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

@@ -1,7 +1,5 @@
 """NGINX in front of real nodes that take only TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The routes of plugins behind NGINX: they may be slow, and they see who the client is."""
 
-from __future__ import annotations
-
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor

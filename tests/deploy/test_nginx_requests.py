@@ -1,7 +1,5 @@
 """What NGINX does with requests: it passes them on unchanged, or refuses them as a node would."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

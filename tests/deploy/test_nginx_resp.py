@@ -1,7 +1,5 @@
 """NGINX balances the Redis protocol over real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

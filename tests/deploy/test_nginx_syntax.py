@@ -1,7 +1,5 @@
 """The one quick test of the deployment: NGINX accepts its configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from deploy.nginx.configuration import render

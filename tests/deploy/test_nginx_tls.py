@@ -1,7 +1,5 @@
 """NGINX with a certificate: TLS, HTTP/2, and the same rules as without."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

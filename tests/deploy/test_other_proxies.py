@@ -1,7 +1,5 @@
 """The configurations in docs/deploy/proxies.md, before two real nodes."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import Counter

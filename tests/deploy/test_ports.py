@@ -1,7 +1,5 @@
 """The servers of parallel test runs and local stacks do not take each other's ports."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

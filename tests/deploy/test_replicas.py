@@ -1,7 +1,5 @@
 """Each queue gets three replicas, even if one RabbitMQ node is ready long before the others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

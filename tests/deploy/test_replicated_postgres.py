@@ -1,7 +1,5 @@
 """The PostgreSQL pair that the failover tests use really replicates, fails over and diverges."""
 
-from __future__ import annotations
-
 import pytest
 
 from deploy.servers import PgBouncer, ReplicatedPostgres

@@ -1,7 +1,5 @@
 """The job `smoke-test` of the Compose stack, without containers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

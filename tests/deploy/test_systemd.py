@@ -1,7 +1,5 @@
 """deploy/systemd: systemd accepts the units, and nodes and workers start with them."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

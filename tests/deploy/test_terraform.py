@@ -1,7 +1,5 @@
 """deploy/terraform: OpenTofu accepts it, and kvcore accepts the settings that its tasks get."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

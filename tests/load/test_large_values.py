@@ -1,7 +1,5 @@
 """With only `limits.max_value_bytes` raised, values of that size work on every route and with every client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -6,8 +6,6 @@ what the allocator has kept of earlier floods.
 Run nothing else meanwhile. The node needs a whole core to work through a flood within `RECOVERY_S`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A web application under load stays fast while a real node hangs or is gone."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterator

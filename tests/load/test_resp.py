@@ -3,8 +3,6 @@
 `./test.sh -e load -- -rP` prints the peaks. All floods hit the same node, as in `test_memory.py`.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time

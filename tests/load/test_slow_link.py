@@ -3,8 +3,6 @@
 The link uses up most of a request's deadline, so these tests need an idle machine.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

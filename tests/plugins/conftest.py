@@ -1,7 +1,5 @@
 """Certificates for the plugins that connect with TLS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

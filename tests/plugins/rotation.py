@@ -1,7 +1,5 @@
 """Helpers for the tests that replace certificates."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ release. To allow a later version, raise its cap in pyproject.toml, and run `scr
 a server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """`kvctl doctor --exercise` reaches the statements of the SQL stores, and names those that are broken."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext

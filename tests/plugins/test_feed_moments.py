@@ -1,7 +1,5 @@
 """Random transactions beside random watchers, on every store: each copy is a moment, and changes keep their order."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

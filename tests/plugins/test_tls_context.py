@@ -1,7 +1,5 @@
 """The TLS context of a backend."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A file for TLS turns TLS on, unless a setting says otherwise."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

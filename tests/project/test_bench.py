@@ -1,7 +1,5 @@
 """The benchmark still runs, and compares fairly."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The documents name only what exists, and their examples work."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shlex

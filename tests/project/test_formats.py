@@ -1,7 +1,5 @@
 """Samples of what releases exchange. Add samples, and do not change them: see docs/extend/releases.md."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The documentation site. The environment `lint` builds it too, which checks its links."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

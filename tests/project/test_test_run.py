@@ -1,7 +1,5 @@
 """The test run itself: it leaves the user's things alone, runs what the user names, and says what happened."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What the tests of the adapters share."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from secrets import token_hex

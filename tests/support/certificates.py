@@ -1,7 +1,5 @@
 """Private authorities, and the files of their certificates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

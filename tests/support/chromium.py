@@ -1,7 +1,5 @@
 """Chromium, driven by Playwright, and an empty page of another origin."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

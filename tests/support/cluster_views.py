@@ -1,7 +1,5 @@
 """Cluster views as a node would return them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvcore.client import Cluster, ClusterMetrics, ClusterProcess, ProcessMetrics

@@ -1,7 +1,5 @@
 """Caddy and NGINX as a user may have set them up for other sites: they compress every response that they can."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """HTTP/1.1 clients that know whether a request without a response may have been sent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

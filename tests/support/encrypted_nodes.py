@@ -1,7 +1,5 @@
 """The option `--encrypted`: every node and worker that a test starts as a process encrypts its values."""
 
-from __future__ import annotations
-
 import secrets
 from base64 import b64encode
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Nodes and workers of the product on fake tiers, without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

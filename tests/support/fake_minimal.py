@@ -1,7 +1,5 @@
 """A cache and a queue that have only what their contracts require, so that any other call fails."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from itertools import accumulate

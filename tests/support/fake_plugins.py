@@ -1,7 +1,5 @@
 """A plugin with fake backends, which logs what is opened and closed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any

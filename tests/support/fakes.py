@@ -1,7 +1,5 @@
 """Minimal backends for the three tiers, which fail on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence

@@ -16,8 +16,6 @@ If an executable is missing, the tests that need it are skipped, and the reason 
 variable `CI` is set, they fail instead.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

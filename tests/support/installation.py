@@ -1,7 +1,5 @@
 """Installs and runs kvcore as a user does, apart from the environment of the tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

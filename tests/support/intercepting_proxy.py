@@ -1,7 +1,5 @@
 """An HTTP proxy in front of a real node, with which a test can lose, hold back or change single responses."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -10,8 +10,6 @@ A test also fails if it uses the default port of a server, where the user's own 
 reach libpq and other processes, so always give them an address.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import tempfile

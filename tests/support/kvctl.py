@@ -1,7 +1,5 @@
 """The two ways in which tests run kvctl."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each process connects through its own TCP relays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """Counts the work of listings before and after many keys were removed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 

@@ -13,8 +13,6 @@ For example, in a new file of tests/plugins/cache_redis::
         factory = plant(NeverClears, ours.TestOneServer.factory)
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import wraps

@@ -1,7 +1,5 @@
 """kvcore inside another application, under plain uvicorn."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The node loads this module as a plugin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence

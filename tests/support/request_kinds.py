@@ -1,7 +1,5 @@
 """One request of each kind and size that has its own path, and its status according to "When a server is down"."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Final, Literal, NamedTuple

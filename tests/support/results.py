@@ -1,7 +1,5 @@
 """Records each result as a line of JSON, from which scripts/run_tests.py shows the progress and the summary."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

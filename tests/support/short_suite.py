@@ -1,7 +1,5 @@
 """Selects the short suite, unless pytest runs with `--slow`. A slow test also runs if the user names it."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Final

@@ -1,7 +1,5 @@
 """Tokens, made as the documentation describes them."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The production topology that tests share: NGINX, two API nodes and two workers, on real servers."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

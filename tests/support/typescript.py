@@ -1,7 +1,5 @@
 """Running npm and Node.js on a copy of the TypeScript client."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """An event loop whose clock jumps to the next timer when nothing else is ready, so waiting takes no real time."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node for the tests of the clients and of kvctl."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fake_node import FakeNode, connect_kvctl

@@ -3,8 +3,6 @@
 The tests in `tests/api` cannot see most of this, because a node without a queue stores every write at once.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The public ASGI application, by itself and mounted below a path."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import runpy

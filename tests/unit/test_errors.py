@@ -1,7 +1,5 @@
 """Errors are copied, and never changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore.errors import UnavailableError, outcome_not_applied

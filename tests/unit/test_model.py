@@ -1,7 +1,5 @@
 """`evaluate_mutation`, as a table of every relation between the stored entry and the mutation."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore.model import (

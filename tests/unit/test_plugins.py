@@ -1,7 +1,5 @@
 """Loading plugins: a broken one stops a node, but is only listed for the other commands of kvctl."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Generator, Iterator

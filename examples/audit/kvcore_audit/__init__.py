@@ -1,7 +1,5 @@
 """An example plugin: keeps a record of the changes under a prefix, and shows the latest at `GET /audit`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from hashlib import sha256

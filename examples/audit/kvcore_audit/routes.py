@@ -1,7 +1,5 @@
 """The route of the plugin. kvcore injects `service`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The history of a key, and the undo of a deletion by prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvcore.client._arguments import build_query, to_int, to_key, to_str

@@ -1,7 +1,5 @@
 """Batches, transactions, listings, snapshots, deletions by prefix and changes."""
 
-from __future__ import annotations
-
 import time
 from collections import UserString
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """What a node says about itself and its caller."""
 
-from __future__ import annotations
-
 from kvcore.client._responses import (
     ReceivedResponse,
     get_media_type,

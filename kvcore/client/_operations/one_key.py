@@ -1,7 +1,5 @@
 """Reading and writing one key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Any, Final, overload

@@ -1,7 +1,5 @@
 """The request and the response of a write, which several operations share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`/batch`: many operations in one request, independent or as a transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Collection, Sequence
 from itertools import chain

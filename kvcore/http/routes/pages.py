@@ -9,8 +9,6 @@ The editor's bundle is not part of that digest, because a node that was installe
 load balancer, that node would otherwise refuse all files that the page of another node asks for.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from hashlib import blake2b, sha256

@@ -1,7 +1,5 @@
 """Runs a node or a worker, with its HTTP server, until a signal stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

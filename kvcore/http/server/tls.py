@@ -9,8 +9,6 @@ The event loop's own TLS would break the limits of a node:
   tell that from a crash, nor know that its write was not applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -4,8 +4,6 @@ uvicorn listens, handles signals, and speaks ASGI with the application. The clas
 documented interface, so `tests/unit/http/test_uvicorn_adapter.py` tests each assumption about them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

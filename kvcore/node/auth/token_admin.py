@@ -1,7 +1,5 @@
 """The rules for creating, listing and revoking tokens."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from msgspec.structs import asdict, replace

@@ -4,8 +4,6 @@ Each process asks for the row's version once a second, and reads the row if the 
 nor the queue is involved, and checking a token never waits for the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

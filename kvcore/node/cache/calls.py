@@ -14,8 +14,6 @@ at the beginning of an outage are slow.
 A node without a queue does the same, because it cannot know whether other nodes put accepted writes into its cache.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The leases of this process. A lease ends with the attempt that took it, so no reader waits for a failed request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

@@ -1,7 +1,5 @@
 """Reads and trims the change log of a store. `kvcore.plugin.ChangeLog` explains partitions and records."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import heapq

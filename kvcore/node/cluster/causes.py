@@ -8,8 +8,6 @@ Conclusions come only from fields, such as `Report.faults`. The sentences of oth
 they are equal.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 The view calls backends only while clients ask for it, and all their requests share these calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

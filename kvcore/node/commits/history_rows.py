@@ -17,8 +17,6 @@ empties itself even after its settings were removed. An erasure relies on the or
 `kvctl sqlite repair` recognises the values of a page by their name, and keeps them even if some are damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from itertools import accumulate

@@ -17,8 +17,6 @@ an undo could not tell whether to bring it back. The tombstones therefore get th
 purge keeps them until then: see `kvcore.plugin.Store.purge`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

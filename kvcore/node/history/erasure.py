@@ -11,8 +11,6 @@ Erasing whole deletions and versions only deletes rows, so it works on a full di
 readable row, so it also works after an encryption key was lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence

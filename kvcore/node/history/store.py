@@ -1,7 +1,5 @@
 """Lists, reads and writes the rows of the history. Rows never pass the cache, the queue or the checks of plugins."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final

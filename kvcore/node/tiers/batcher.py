@@ -5,8 +5,6 @@ takes all waiting items, up to a limit. There is no timer. So an idle node adds 
 busy node makes large batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence, Sized

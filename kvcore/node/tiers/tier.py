@@ -10,8 +10,6 @@ There are two kinds of calls, and both have a deadline:
   writes fail. Heavy writes use the breaker only while the store is known to be down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -4,8 +4,6 @@ A store may run an evaluation in another thread, while it holds locks, and again
 no I/O and changes nothing that the node shares, except that it notes which clients have disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

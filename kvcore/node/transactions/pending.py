@@ -1,7 +1,5 @@
 """A request that waits for its group, and the budget for the values in its response."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

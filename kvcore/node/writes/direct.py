@@ -1,7 +1,5 @@
 """Writes that go straight to the store. The cache is refreshed afterwards; a failing cache never fails a write."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple

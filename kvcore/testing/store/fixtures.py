@@ -1,7 +1,5 @@
 """Fixtures that open a store and fill it, for all parts of its suite."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Says what is wrong with a JSON document, where, and what to send instead. Used only after validation has failed."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Accepts tokens from an identity provider: JSON Web Tokens, verified against a file of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The public keys of an identity provider, read from a file in the format JSON Web Key Set (JWK Set)."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Collection, Mapping

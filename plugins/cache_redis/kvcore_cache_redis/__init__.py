@@ -1,7 +1,5 @@
 """The Redis cache of kvcore, for Sentinel or a single server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvcore.plugin import BackendFactory, Cache, Capability, LazyImport, hookimpl

@@ -21,8 +21,6 @@ Limitation: a network partition can separate a node and the former master from a
 That node then uses the former master until it refuses writes. `min-replicas-to-write` limits that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -19,8 +19,6 @@ the counters for the statistics, and the checkpoint, in a field that is named af
 with the id of the store. `<namespace>.replicas` and `<namespace>.check` belong to `lua/replicas.lua`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """One channel of the queue, with its consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The write queue of kvcore on RabbitMQ quorum queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvcore.plugin import BackendFactory, Capability, LazyImport, Queue, hookimpl

@@ -1,7 +1,5 @@
 """Receiving messages, and settling the mutations in them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

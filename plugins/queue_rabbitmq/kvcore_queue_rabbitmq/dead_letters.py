@@ -1,7 +1,5 @@
 """Listing dead letters, and removing them from their queue."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Container, Mapping, Sequence

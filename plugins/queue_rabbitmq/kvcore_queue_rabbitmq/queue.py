@@ -1,7 +1,5 @@
 """The queue "rabbitmq"."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -7,8 +7,6 @@ table of docs/use/redis-clients.md. Then add it to two files in tests/plugins/re
 * to the generator in test_comparison.py, which compares the replies with a real Redis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Literal

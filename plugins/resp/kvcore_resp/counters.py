@@ -1,7 +1,5 @@
 """The commands that add to a counter. https://redis.io/docs/latest/commands/ defines what each does."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Sequence, Set
 from decimal import Decimal

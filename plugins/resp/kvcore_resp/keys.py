@@ -1,7 +1,5 @@
 """The commands that delete, rename and expire keys. https://redis.io/docs/latest/commands/ defines what each does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The commands that go through the keys of a database, page by page."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """What a command does with keys, and the arguments that several commands share."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Sequence

@@ -14,8 +14,6 @@ cache has all its keys, a run needs no `CommandCall` and no `KeyOperation`, whic
 refusal or a miss, or if the values are too large, the run becomes ordinary calls, so it needs no rules of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

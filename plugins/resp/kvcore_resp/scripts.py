@@ -1,7 +1,5 @@
 """`EVAL`, `EVALSHA` and `SCRIPT`. A script is one operation on its `KEYS`. `allowance` has its limits."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

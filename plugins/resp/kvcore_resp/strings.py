@@ -1,7 +1,5 @@
 """The commands that read and write values. https://redis.io/docs/latest/commands/ defines what each does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial

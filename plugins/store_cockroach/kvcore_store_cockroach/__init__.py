@@ -1,7 +1,5 @@
 """The store of kvcore on CockroachDB or PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvcore.plugin import BackendFactory, Capability, LazyImport, Store, hookimpl

@@ -1,7 +1,5 @@
 """One connection to one server of the database."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

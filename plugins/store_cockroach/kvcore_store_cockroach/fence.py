@@ -1,7 +1,5 @@
 """Adds a prefix fence, and waits until no running write can miss it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

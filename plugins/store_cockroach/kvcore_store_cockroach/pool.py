@@ -13,8 +13,6 @@ A statement that does not finish may have met a server that hangs, or may merely
 that server are neither used nor closed: each must first answer a small query, while the pool opens a new connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Combines the URL and the separate settings into the parameters of the driver."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

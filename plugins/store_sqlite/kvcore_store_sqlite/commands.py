@@ -1,7 +1,5 @@
 """`kvctl sqlite`: check, back up, restore and repair a database file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Reads the snapshot and writes the commit of `transact`. Both need an open transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import apsw

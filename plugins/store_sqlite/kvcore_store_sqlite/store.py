@@ -10,8 +10,6 @@ row and the start of its commit. A commit always finishes, even if its caller is
 connection, and run in the event loop too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

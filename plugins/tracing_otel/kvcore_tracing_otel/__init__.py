@@ -1,7 +1,5 @@
 """Exports spans, from the request through the queue to the store, to an OpenTelemetry collector."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A thread sends spans in batches from a bounded queue. Spans are dropped if the q
 unavailable for several seconds. Requests never wait for an export.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Refuses values that do not match the JSON Schema of their prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Compiles the schemas, and checks values against them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@
 Both use KVCORE_URL and KVCORE_TOKEN. Any request that fails ends the program with a traceback.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 from concurrent.futures import ThreadPoolExecutor

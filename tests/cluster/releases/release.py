@@ -1,7 +1,5 @@
 """Installs the previous release from Git, and runs the programs of either release."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The previous release, installed from Git, works together with this release."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

@@ -3,8 +3,6 @@
 Exits with 1 unless the results are right, the rate is achieved, and latency, memory, descriptors and disk level off.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Decides whether a resource has levelled off."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Sends operations at a fixed rate, whether or not the earlier ones have ended."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from array import array

@@ -3,8 +3,6 @@
 Most keys are new and end soon. So the live keys are bounded, and whatever stays of the others shows as growth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Puts a topology under load, and samples what it uses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

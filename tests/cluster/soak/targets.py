@@ -1,7 +1,5 @@
 """The two topologies with their default settings, and how to measure what they use."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

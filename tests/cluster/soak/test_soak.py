@@ -1,7 +1,5 @@
 """A short soak test. `python -m tests.cluster.soak` runs a long one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Watchers that reconnect or do not read, and clients that disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Checks the change feed on private servers that are killed and paused. Exits with 1 if a guarantee is broken."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -5,8 +5,6 @@ all rounds, and two more join in each. At the end, all keys are compared again. 
 values check that their copy is a moment whenever `more` is false, and that no key arrives before an earlier commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence

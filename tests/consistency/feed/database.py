@@ -1,7 +1,5 @@
 """Reads the store with SQL, and disturbs it with long transactions and late commits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

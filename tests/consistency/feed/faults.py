@@ -1,7 +1,5 @@
 """The faults of the long runs: those of the fault tests, and three more."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

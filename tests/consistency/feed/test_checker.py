@@ -1,7 +1,5 @@
 """The change feed loses nothing during faults, and the checker notices if it does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

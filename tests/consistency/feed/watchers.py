@@ -3,8 +3,6 @@
 They use HTTP directly, so `kvcore.client` cannot hide a mistake of a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

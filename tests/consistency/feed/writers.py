@@ -1,7 +1,5 @@
 """The load of the feed checker. Most keys are written only once, so no later write can hide a missed change."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -13,8 +13,6 @@ has confirmed, except an accepted write that the workers have not finished. A re
 The log has one record per version, so a position in it is a version.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The model has one key, clocks that agree, and a cache that loses only what `put_
 values and time, not versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

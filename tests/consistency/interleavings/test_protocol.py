@@ -1,7 +1,5 @@
 """The protocol of `kvcore.backends.slots`, explored exhaustively, and proof that each of its rules is needed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

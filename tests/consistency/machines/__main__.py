@@ -5,8 +5,6 @@ when its machine is lost. The machine stays away until the other two serve all r
 A cut needs network namespaces. Exits with 1 on a violation, or if the service does not recover.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

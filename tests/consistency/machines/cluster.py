@@ -3,8 +3,6 @@
 The database is outside, because the loss of one of its servers has checks of its own.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """A light load of every kind of request on every node, with its history and the times at which each kind worked."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

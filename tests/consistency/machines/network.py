@@ -5,8 +5,6 @@ by its destination port. A machine owns the ports of its servers, and a range of
 sends all other packets to the hub, which is the namespace of this process, with the clients and the database.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 It needs Patroni and etcd (Debian: apt install patroni etcd-server), and runs its own instances of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

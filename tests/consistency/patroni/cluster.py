@@ -1,7 +1,5 @@
 """Two PostgreSQL servers under Patroni in synchronous mode, and one etcd server, from Debian's packages."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 PostgreSQL has a synchronous standby, and fails over to it. Exits with 1 on a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

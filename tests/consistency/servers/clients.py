@@ -1,7 +1,5 @@
 """Clients that record their requests in the terms of the consistency checker."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -4,8 +4,6 @@ In all of them, processes lose the primary before the promotion, as a failover t
 its connection to it cannot know that its reads are old.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The faults of the consistency run: those of the feed checker, partitions, and a cleared cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from random import Random

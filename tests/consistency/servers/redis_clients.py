@@ -4,8 +4,6 @@ A *signal* is a key that clients set and take. A *counter* is never deleted, bec
 and the checker needs each value to be put only once. A value is its own ETag.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -6,8 +6,6 @@ stale entry. Readers keep reading the keys that were left behind. The workloads 
 retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Histories with failovers of PostgreSQL pass the checker. `python -m tests.consistency.servers` records many more."""
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Histories of real nodes pass the consistency checker. `python -m tests.consistency.servers` records many more."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

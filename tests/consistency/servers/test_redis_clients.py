@@ -1,7 +1,5 @@
 """The writes of Redis clients are linearizable with their replies, on two nodes that share a PostgreSQL."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

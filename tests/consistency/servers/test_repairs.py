@@ -1,7 +1,5 @@
 """On real Redis and PostgreSQL, one node repairs the cache for all, and the staleness bound survives its faults."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Sends the requests of `tests.consistency.transactions` over HTTP."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Runs the simulation: `python -m tests.consistency.simulation --seeds 10000`. `--seed 17` shows each step of a run."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -8,8 +8,6 @@ The statistics come from the plugin's real `QueueCounter`. Only its connection, 
 consumers are simulated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -5,8 +5,6 @@ former primary returns only when the cache and all running processes know, and a
 cache until it gets a reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import secrets

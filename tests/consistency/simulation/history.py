@@ -1,7 +1,5 @@
 """Simulates `tests.consistency.history`, with the faults of the other simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

@@ -9,8 +9,6 @@ bound of 5 s is `MAX_STALENESS_S`. A run checks:
 * Once the faults end, reads are served from memory again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Links from simulated processes to backends that they share. A link delays, loses and repeats messages."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

@@ -5,8 +5,6 @@ The repairer is killed, paused or cut off, and the store is restored, with or wi
 such fault, and no restore, the other nodes must also keep trusting the cache, and nobody may clear it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

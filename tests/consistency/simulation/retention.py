@@ -10,8 +10,6 @@ store and the queue, and never forgets anything. A run checks that:
 * the purge keeps the minimum even if one clock is ahead, waits for the queue, and in the end removes everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

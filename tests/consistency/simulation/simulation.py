@@ -19,8 +19,6 @@ have a replica that is promoted or cut off, or may restart from an old snapshot:
 `repairs` a restored store and faults of the repairer. Not simulated: HTTP, and a queue that loses confirmed data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

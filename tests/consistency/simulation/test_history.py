@@ -1,7 +1,5 @@
 """The history and undo keep their promises in the simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.consistency.simulation.history import simulate_history

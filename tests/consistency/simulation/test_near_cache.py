@@ -1,7 +1,5 @@
 """The near cache keeps its promises in the simulation, and breaks them without any of its rules."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

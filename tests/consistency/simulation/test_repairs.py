@@ -1,7 +1,5 @@
 """The staleness bound holds whatever happens to the repairer, and the simulation notices a missing rule."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulation of the purge finds no violation, and notices when a rule is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

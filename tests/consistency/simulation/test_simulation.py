@@ -1,7 +1,5 @@
 """The simulation finds no violation, replays exactly, and notices when a rule of the write path is missing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

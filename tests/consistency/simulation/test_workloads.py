@@ -1,7 +1,5 @@
 """Each check of transactions fails when its mechanism is broken."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the metrics and labels that a PromQL expression names. promtool checks the syntax."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

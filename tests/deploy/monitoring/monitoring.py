@@ -1,7 +1,5 @@
 """The files in deploy/monitoring: alerts and dashboards."""
 
-from __future__ import annotations
-
 import subprocess
 from functools import cache
 from pathlib import Path

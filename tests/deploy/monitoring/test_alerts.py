@@ -1,7 +1,5 @@
 """The alerts: tested, described for the on-call engineer, and in step with the settings."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """An alert fires for its own cause, also without traffic, and only while that cause lasts."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The expressions of alerts and dashboards name only metrics and labels that kvcore has."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Which tokens are accepted, what they allow, and what a change of the keys does."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """The cache in memory: the conformance suite, its bounds, its memory accounting and its clock."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import ClassVar
 

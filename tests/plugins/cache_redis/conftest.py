@@ -1,7 +1,5 @@
 """Redis servers: the shared ones with Sentinel, and single ones for one test."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Commands, evictions, settings, and the errors of the driver."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Sequence

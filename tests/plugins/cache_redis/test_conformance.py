@@ -1,7 +1,5 @@
 """The conformance suite, on the master that the Sentinels name and on a single server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """What `kvctl doctor` finds, and that the cache refuses the same servers; TLS included."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Servers and Sentinels that die, hang, restart and change their role: no node reads a stale entry."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The conformance suite finds mistakes that show only in a shared cache on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

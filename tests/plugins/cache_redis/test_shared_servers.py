@@ -1,7 +1,5 @@
 """URLs, the limit on keys, statistics and cluster mode."""
 
-from __future__ import annotations
-
 import tempfile
 from functools import partial
 

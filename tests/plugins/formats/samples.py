@@ -18,8 +18,6 @@ also has a stored token, whose secret is in the JSON file of the database.
 The JSON files contain results of the functions below. So do not change what a function returns; add a function instead.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path

@@ -3,8 +3,6 @@
 If a test fails, users would lose data in an upgrade. Fix the code, and not the sample: see docs/extend/releases.md.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

@@ -3,8 +3,6 @@
 It starts its own nodes, PostgreSQL and RabbitMQ. docs/extend/releases.md says when to run it.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The plugin opentofu, with the requests that the programs send."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product

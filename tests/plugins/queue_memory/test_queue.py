@@ -1,7 +1,5 @@
 """The queue in memory: the conformance suite, its bound, its order and its closing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Each test gets its own queues on the shared cluster."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Opens a queue, publishes sample mutations and consumes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The conformance suite, on a cluster of three nodes."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """The findings of `kvctl doctor`, and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """Nodes that crash, hang and return under load. No confirmed write may be lost."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Keeps idle queues in use. No server runs."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 from kvcore.errors import UnavailableError

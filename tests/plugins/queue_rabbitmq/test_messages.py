@@ -1,7 +1,5 @@
 """The format of messages, and the errors of the driver."""
 
-from __future__ import annotations
-
 import aio_pika.exceptions
 import aiormq.exceptions
 import msgspec

@@ -1,7 +1,5 @@
 """The conformance suite finds mistakes that show only when a connection to a real server is lost."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace

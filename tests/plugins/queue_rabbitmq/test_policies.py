@@ -1,7 +1,5 @@
 """Policies of the server lose neither writes nor dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

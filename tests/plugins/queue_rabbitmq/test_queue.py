@@ -1,7 +1,5 @@
 """The queue on a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """A message stays in its queue if RabbitMQ refuses the copy that is to replace it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """URLs as providers hand them out."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore.errors import SettingsError

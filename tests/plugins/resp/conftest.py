@@ -1,7 +1,5 @@
 """A node with the port and four tokens, and connections to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
 from pathlib import Path

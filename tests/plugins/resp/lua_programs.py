@@ -1,7 +1,5 @@
 """Generates Lua scripts that use what kvcore offers, for the comparison with Redis."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """What the comparison with Redis cannot show: keys, tokens, limits, faults and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -4,8 +4,6 @@ They also leave the same keys, values and expiries, because a reply does not sho
 The generator leaves out only what "Differences from Redis" in docs/use/redis-clients.md lists.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import time

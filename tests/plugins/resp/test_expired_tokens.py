@@ -1,7 +1,5 @@
 """The metric of expired tokens counts the refusals of both ports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

@@ -1,7 +1,5 @@
 """A short outage of the store is a pause for Redis clients. `tests/cluster/test_resp_faults.py` has real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from functools import partial

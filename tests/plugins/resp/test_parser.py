@@ -1,7 +1,5 @@
 """A fuzzer for the parser. A second, naive parser says what each input means."""
 
-from __future__ import annotations
-
 import io
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """The port of real processes: TLS, signals, and several nodes."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Unchanged programs use a node as their Redis, with a token for one database, as the guide configures them."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

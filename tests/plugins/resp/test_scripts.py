@@ -1,7 +1,5 @@
 """What the comparison with Redis cannot show about scripts: refusals, nodes, tokens and the sandbox."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import random

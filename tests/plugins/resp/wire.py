@@ -1,7 +1,5 @@
 """A Redis client that hides nothing: it keeps the types of RESP apart, and never retries."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

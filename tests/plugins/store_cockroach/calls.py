@@ -1,7 +1,5 @@
 """Calls that the tests of this folder make."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Databases on the shared servers."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Lets PostgreSQL pass for CockroachDB. `SUBSTITUTIONS` has all that the tests change in the plugin's SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

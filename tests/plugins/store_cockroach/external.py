@@ -1,7 +1,5 @@
 """Runs the tests of this folder on the servers that STORE_TEST_URL names."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from functools import cache

@@ -1,7 +1,5 @@
 """Writes that the server refuses, probes, and replies that are lost."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial

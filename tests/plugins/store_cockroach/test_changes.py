@@ -1,7 +1,5 @@
 """The change log: long transactions, epochs, and what `kvctl doctor` says."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The conformance suite, on CockroachDB or PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar
 

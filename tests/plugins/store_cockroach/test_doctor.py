@@ -1,7 +1,5 @@
 """What `kvctl doctor` finds, and TLS on a PostgreSQL server of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

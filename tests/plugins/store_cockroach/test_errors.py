@@ -1,7 +1,5 @@
 """The errors of the driver, and whether a statement that failed is sent again."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Failovers of PostgreSQL, stalled standbys, and statements whose callers have given up."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Servers that die, hang and come back, and callers that give up."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Fences that are added while writes are running."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

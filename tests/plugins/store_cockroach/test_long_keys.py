@@ -1,7 +1,5 @@
 """Keys that are too long for an index of PostgreSQL. The conformance suite also uses such keys in every call."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The conformance suite finds mistakes that show only on a real server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

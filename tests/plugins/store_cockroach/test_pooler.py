@@ -1,7 +1,5 @@
 """The store behind PgBouncer in transaction mode."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import ClassVar

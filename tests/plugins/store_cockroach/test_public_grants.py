@@ -1,7 +1,5 @@
 """Nothing that kvcore creates is open to `PUBLIC`, `anon` or `authenticated`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """The purge: its limits, clocks, locks and indexes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

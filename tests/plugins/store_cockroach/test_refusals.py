@@ -1,7 +1,5 @@
 """A database that refuses a call is reported with its reason, even if the retries outlast the node's deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import psycopg

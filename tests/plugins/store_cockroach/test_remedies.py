@@ -1,7 +1,5 @@
 """The commands that `kvctl doctor` advises repair what it has found."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Listings of large tables: many short statements, each along the index of live keys."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

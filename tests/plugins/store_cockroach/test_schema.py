@@ -1,7 +1,5 @@
 """The schema: how it is created and updated, and which schemas are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

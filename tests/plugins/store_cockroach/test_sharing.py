@@ -1,7 +1,5 @@
 """A database that other programs use too, with the defaults and limits of its administrator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """A heavy call or a read-only database is no failed server: the other connections stay."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

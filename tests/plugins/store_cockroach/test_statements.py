@@ -1,7 +1,5 @@
 """How the server finds the rows of a statement."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from importlib import resources

@@ -1,7 +1,5 @@
 """URLs, and how they combine with the other settings."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

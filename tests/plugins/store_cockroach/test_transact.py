@@ -1,7 +1,5 @@
 """The locks of transactions, and connections that fail in the middle of them: directly and through PgBouncer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

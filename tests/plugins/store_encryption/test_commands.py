@@ -1,7 +1,5 @@
 """When `kvctl encryption rewrite` says that an old key can go, on a node with scripted responses."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """A process that lacks the encryption keys of its store does not serve it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path

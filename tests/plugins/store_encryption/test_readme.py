@@ -1,7 +1,5 @@
 """The commands that create an encryption key in the plugin's README."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Encryption on running nodes: the files of the database, wrong keys, and replacing a key under load."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

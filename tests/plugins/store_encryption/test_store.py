@@ -1,7 +1,5 @@
 """The wrapper that encrypts: conformance, its format, forged values, its keys, and the pages of a rewrite."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence

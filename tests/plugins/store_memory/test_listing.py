@@ -1,7 +1,5 @@
 """The index of live keys, from which the memory store lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore_store_memory import MemoryStore

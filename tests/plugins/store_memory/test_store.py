@@ -1,7 +1,5 @@
 """The store in memory: the conformance suite, its clock and its listing."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import pytest

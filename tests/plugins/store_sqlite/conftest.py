@@ -1,7 +1,5 @@
 """An open SQLite store, and the parts that it is made of."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Databases to damage, and nodes on them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path

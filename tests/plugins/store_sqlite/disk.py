@@ -1,7 +1,5 @@
 """A virtual file system (VFS) under SQLite, which simulates power losses and errors of the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

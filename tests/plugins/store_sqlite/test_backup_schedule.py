@@ -1,7 +1,5 @@
 """When backups are due, and which of them stay. `test_backups.py` has the tests with restarts and faults."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any

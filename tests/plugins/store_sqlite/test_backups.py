@@ -1,7 +1,5 @@
 """Scheduled backups, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Operations on many keys: damage costs only what is damaged, and no partial result looks complete."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from itertools import product

@@ -1,7 +1,5 @@
 """A purge of rows that are not in memory, on a simulated disk that needs 1 ms for a page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random

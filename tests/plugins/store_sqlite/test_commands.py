@@ -1,7 +1,5 @@
 """`kvctl sqlite`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Bits that the disk has flipped: a damaged key gets an error, harms no other key, and can be replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

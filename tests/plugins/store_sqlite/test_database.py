@@ -1,7 +1,5 @@
 """The database file: its indexes, its lock, its safety, its diagnosis, and the errors of the driver."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

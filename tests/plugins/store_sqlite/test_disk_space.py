@@ -1,7 +1,5 @@
 """The disk space of a store and of a real node. Tests of a full disk need the right to mount a tmpfs."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Power losses and errors of the disk, simulated by a virtual file system (VFS) under SQLite."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a listing costs, and what its index costs the writes."""
 
-from __future__ import annotations
-
 import itertools
 
 import apsw

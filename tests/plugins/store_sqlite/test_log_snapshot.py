@@ -1,7 +1,5 @@
 """Snapshots of the SQLite store, which share their connection with all other reads."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

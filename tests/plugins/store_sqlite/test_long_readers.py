@@ -1,7 +1,5 @@
 """The checkpoints after a long reader, such as a backup, and what must hold while they run."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Compares the page reader of the repair with SQLite, on intact databases whose pages have many gaps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Checkpoints that a reader cuts short. SQLite counts their pages as copied, but does not flush them."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

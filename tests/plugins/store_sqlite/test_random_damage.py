@@ -1,7 +1,5 @@
 """Repairs the same random damage in two databases that differ only in the content of their values."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tarfile

@@ -1,7 +1,5 @@
 """The commands that shrink the database in the plugin's README."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`kvctl sqlite repair` and `restore --allow-damaged`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The schema: its names, and later migrations."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The SQLite store: the conformance suite, and transactions, failures of the disk and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """Transactions of the SQLite store: commits, crashes and costs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

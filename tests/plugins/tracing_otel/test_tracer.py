@@ -1,7 +1,5 @@
 """Spans, from the request to the collector, and a node whose collector is down."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import AsyncIterator, Iterator

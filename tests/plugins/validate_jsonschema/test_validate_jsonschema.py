@@ -1,7 +1,5 @@
 """The plugin validate-jsonschema."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hook that builds the console's editor, with a fake npm. tests/browser/test_installed.py uses the real npm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The commands with which people install kvcore: README, CONTRIBUTING and the wheel with its extras."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """pyproject.toml agrees with the rest of the repository."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import chain

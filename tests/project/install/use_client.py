@@ -3,8 +3,6 @@
 `test_install.py` runs this script. What Windows lacks is removed first, so that any use of it fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

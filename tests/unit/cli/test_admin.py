@@ -1,7 +1,5 @@
 """The commands of kvctl for operators and for transfers, with responses that a healthy node does not give."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What each option sends, aliases, negative numbers, URLs, and command lines that must send nothing."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

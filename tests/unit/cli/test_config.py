@@ -1,7 +1,5 @@
 """`kvctl config` and `kvctl token`: settings with their sources, and tokens that are shown only once."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """The patterns of `kvctl list --match`."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvcore.cli._glob import compile_glob

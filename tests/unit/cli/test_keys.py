@@ -1,7 +1,5 @@
 """The commands of kvctl for keys: what they send, print and return."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

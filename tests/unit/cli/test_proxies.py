@@ -1,7 +1,5 @@
 """kvctl behind a proxy that has lost its route, and responds with a success to every request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each argument or option that is a key or a prefix accepts the form that `kvctl list` prints."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from typing import Any

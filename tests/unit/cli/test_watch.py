@@ -1,7 +1,5 @@
 """`kvctl watch` against a node with scripted responses. An expired cursor ends each watch."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvctl with traits of Windows, which each test imitates."""
 
-from __future__ import annotations
-
 import json
 import ntpath
 import os

@@ -1,7 +1,5 @@
 """Both clients, one after the other, connected to a node with scripted responses."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`client.admin`: what it sends, how it reads the responses, and what is retried. Each test runs with both clients."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches: how operations are packed into requests, and the result of each. Each test runs with both clients."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

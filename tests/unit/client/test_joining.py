@@ -1,7 +1,5 @@
 """Concurrent calls share a batch, and each keeps its own result, error, deadline and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

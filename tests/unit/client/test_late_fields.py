@@ -1,7 +1,5 @@
 """Objects that load their fields or items late are stored completely, or are refused."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """When a lock is renewed and lost, in virtual time. `tests/api` has its tests on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Arguments and functions that differ do not share a key of `memoize`, or are refused."""
 
-from __future__ import annotations
-
 from collections import UserDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, make_dataclass

@@ -1,7 +1,5 @@
 """When the near cache serves a value from memory, in virtual time. `tests/api` has its tests on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

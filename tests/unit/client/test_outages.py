@@ -1,7 +1,5 @@
 """What calls do while kvcore is down, in virtual time. `tests/api/test_outages.py` stops a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

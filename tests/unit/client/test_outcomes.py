@@ -1,7 +1,5 @@
 """A refusal is final: it covers every attempt and every part of a call. Each test runs with both clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

@@ -1,7 +1,5 @@
 """What the clients send, and how they read the responses. Each test runs with both clients."""
 
-from __future__ import annotations
-
 import inspect
 from collections import UserString
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """When a request is retried, and which error is raised in the end. Each test runs with both clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generated idempotency keys are short-lived, and a retry may find its value gone. Each test runs with both clients."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Sessions: a client reads its own writes, and never an older version than it has seen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

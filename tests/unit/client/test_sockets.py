@@ -1,7 +1,5 @@
 """Both HTTP libraries on real sockets: what they send, and whether a failure says correctly that nothing was sent."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import math

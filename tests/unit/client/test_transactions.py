@@ -1,7 +1,5 @@
 """Transactions and patches: their requests, retries and results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

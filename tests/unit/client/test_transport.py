@@ -1,7 +1,5 @@
 """How a client reaches a node in a corporate network: proxies and certificates."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pydantic models as values, and a timedelta as a TTL."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

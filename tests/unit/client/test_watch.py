@@ -1,7 +1,5 @@
 """How the clients read the change feed."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Settings: which layer wins, what is refused, and that no secret is shown."""
 
-from __future__ import annotations
-
 import copy
 import os
 import pickle

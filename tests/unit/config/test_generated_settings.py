@@ -1,7 +1,5 @@
 """A plugin gets the values that the user gave, whatever its Struct looks like."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Handlers are tested in virtual time."""
 
-from __future__ import annotations
-
 from tests.unit.node.conftest import anyio_backend
 
 __all__ = ("anyio_backend",)

@@ -1,7 +1,5 @@
 """A node and a client of its application, without a server between them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

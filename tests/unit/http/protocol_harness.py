@@ -1,7 +1,5 @@
 """A connection without a network: the protocol on a transport that keeps what is written."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A node drops a write whose client has gone, wherever the write waits."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """The administration: dead letters, the queue, restoring entries, and what holds for all of its operations."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Which requests are admitted, by token, path and Host."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What batches and listings ask of the tiers, and how much they return at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

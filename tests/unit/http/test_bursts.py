@@ -1,7 +1,5 @@
 """A burst of work may be slow itself, but small requests are served meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """When `more` is false, a watcher's copy is the store at one moment, and changes come in the order of their commits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

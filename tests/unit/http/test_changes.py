@@ -1,7 +1,5 @@
 """`/changes` as pages of JSON, on a store in memory that has several partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """CORS: the pages of configured origins can read every response, and no other page can."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

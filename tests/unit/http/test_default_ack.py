@@ -1,7 +1,5 @@
 """The setting that chooses when a node responds to a write."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fake_plugins import FakePlugin

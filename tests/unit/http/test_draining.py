@@ -1,7 +1,5 @@
 """The last response of a connection: no client loses a response."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Nodes with and without the bundle of the console's editor."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

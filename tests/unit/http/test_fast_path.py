@@ -1,7 +1,5 @@
 """The fast path gives the responses of the handlers, and no request suffers from the others of its group."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """A node keeps no memory from a finished request, even while its connection is open."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

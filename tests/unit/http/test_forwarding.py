@@ -1,7 +1,5 @@
 """A node without tokens serves only its own machine, also behind a proxy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.http.test_fast_path import HOST, open_server, request

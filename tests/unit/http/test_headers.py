@@ -1,7 +1,5 @@
 """The headers of requests and responses."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """The versions of keys, and undoing deletions by prefix."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

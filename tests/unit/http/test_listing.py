@@ -1,7 +1,5 @@
 """Ranges, directions and folders of `GET /keys`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterable

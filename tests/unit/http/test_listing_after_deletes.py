@@ -1,7 +1,5 @@
 """Every request that lists keys finds them in its first page, however many were deleted before them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests on a node whose memory budget is full: large ones wait or get 503, and small ones are served."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

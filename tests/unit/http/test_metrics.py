@@ -1,7 +1,5 @@
 """What `/metrics` and `/cache/stats` show."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator

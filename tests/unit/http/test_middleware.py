@@ -1,7 +1,5 @@
 """What the outermost application does for every request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

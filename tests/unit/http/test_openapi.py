@@ -1,7 +1,5 @@
 """The OpenAPI document, from which clients are generated."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

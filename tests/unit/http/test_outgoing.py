@@ -1,7 +1,5 @@
 """When the parts of a response are written."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

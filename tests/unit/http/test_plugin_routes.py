@@ -1,7 +1,5 @@
 """The routes of plugins behave as in any Litestar application, behind kvcore's access rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 The clock is the test's own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import tracemalloc

@@ -1,7 +1,5 @@
 """What a proxy relies on: true health checks, errors that it may not cache, and one spelling of the internal paths."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """How many requests are admitted: rates by token and by address, and requests in progress."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

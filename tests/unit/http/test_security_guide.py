@@ -1,7 +1,5 @@
 """What docs/operate/security.md says, in each `auth.mode`. `test_web_pages.py` covers host names and origins."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The table "When a server is down" holds for requests of every kind and size. All waits take virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median
 

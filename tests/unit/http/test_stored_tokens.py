@@ -1,7 +1,5 @@
 """Tokens in the store: who may change them, when a change counts, and what happens during faults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Cases of TLS that need control over time or over the listener. tests/api/test_tls.py has the others."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import socket

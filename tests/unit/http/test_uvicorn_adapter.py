@@ -1,7 +1,5 @@
 """One test for each assumption about uvicorn's internals. Run them before allowing a newer uvicorn."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

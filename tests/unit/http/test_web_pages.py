@@ -1,7 +1,5 @@
 """No foreign web page can use a node without tokens, and programs and the node's own pages still can."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

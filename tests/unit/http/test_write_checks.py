@@ -1,7 +1,5 @@
 """`kvcore_check_write`: no way to write misses it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

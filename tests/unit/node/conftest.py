@@ -1,7 +1,5 @@
 """Unit tests run in virtual time: a wait of any length is over as soon as nothing else is left to do."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator
 

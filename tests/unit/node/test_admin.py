@@ -1,7 +1,5 @@
 """What operators do with the tiers of a running node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

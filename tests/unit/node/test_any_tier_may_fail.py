@@ -1,7 +1,5 @@
 """What a node does while tiers are down."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Applying mutations that share keys, and what the cache learns from the results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

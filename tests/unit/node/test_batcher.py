@@ -1,7 +1,5 @@
 """The Batcher joins calls, and each caller gets the result of its own item."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

@@ -1,7 +1,5 @@
 """A process that refuses a changed file is degraded until the file is repaired, because the old content stays valid."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

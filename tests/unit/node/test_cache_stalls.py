@@ -1,7 +1,5 @@
 """A cache that stalls for a moment hides no accepted write, and a cache that stays silent gives way to the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

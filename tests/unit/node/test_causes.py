@@ -1,7 +1,5 @@
 """The summary of the status has one line for each cause, and then says what still works."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

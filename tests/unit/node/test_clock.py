@@ -1,7 +1,5 @@
 """The hybrid logical clock: versions never repeat and never fall behind, whatever the wall clock does."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

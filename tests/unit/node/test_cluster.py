@@ -1,7 +1,5 @@
 """The cluster view: processes find each other, come and go, and tiers fail. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Transactions that compute their writes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A condition means the same in a put, a patch and a transaction."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Backends that are chosen by URL, nodes without a cache, and what /health says about the store."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The doctor: its findings about each tier, the clocks and the plugins."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from importlib.metadata import EntryPoint

@@ -1,7 +1,5 @@
 """A key that is renewed in time exists at every moment, however slowly a server replies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Warnings of certificates and tokens that expire soon."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Requests that a client repeats with the same idempotency key, and other requests with that key."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

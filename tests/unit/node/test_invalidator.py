@@ -1,7 +1,5 @@
 """The cache follows the store, whatever a writer could not tell it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

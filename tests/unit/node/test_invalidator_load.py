@@ -1,7 +1,5 @@
 """The invalidators keep up with heavy writing at a distance, and share the work. All waits take virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Work on JSON is limited for each request, and for each group. These tests use the default limits."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from types import SimpleNamespace

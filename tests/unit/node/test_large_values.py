@@ -1,7 +1,5 @@
 """Large values stay out of the queue and the cache, and out of the way of other writes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """A lease ends with the request that took it, and a request ends no lease that it need not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

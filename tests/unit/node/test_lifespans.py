@@ -1,7 +1,5 @@
 """`kvcore_lifespan`: what a plugin gets, and what happens if it hangs or crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

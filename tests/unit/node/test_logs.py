@@ -1,7 +1,5 @@
 """The log: what a line contains, that it stays one line, and that a slow reader does not block a node."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging

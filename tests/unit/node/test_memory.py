@@ -1,7 +1,5 @@
 """The memory budget: which requests get memory, which wait, and which are refused."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Each metric changes when the event that it counts happens."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Restored entries come back as they were, and never replace newer ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

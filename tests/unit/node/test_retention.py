@@ -1,7 +1,5 @@
 """How long the store keeps tombstones and its log, with the default settings. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

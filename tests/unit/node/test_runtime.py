@@ -1,7 +1,5 @@
 """Opening and closing a node or a worker, and its health."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

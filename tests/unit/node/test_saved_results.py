@@ -1,7 +1,5 @@
 """Saved results are small and short-lived. A retry gets its first values or none, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """The read path and the write path, step by step."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The whole service is compared with a model while tiers fail at random."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Coroutine

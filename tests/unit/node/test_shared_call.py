@@ -1,7 +1,5 @@
 """Callers share a call, and each gets a result that is as new as it asked for. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import weakref

@@ -1,7 +1,5 @@
 """With the short deadlines and a slow link to the store, paged work finishes and fails no other request."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The deadline and the circuit breaker around the calls to a tier."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

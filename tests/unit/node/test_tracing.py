@@ -1,7 +1,5 @@
 """Traces: which request the work on the tiers belongs to, and what the log says of each write."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Transactions and patches on fake tiers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The TTL of accepted entries follows from the other settings."""
 
-from __future__ import annotations
-
 import itertools
 
 from kvcore.config.settings import CacheSettings

@@ -1,7 +1,5 @@
 """The worker settles a message only after the store has applied it and the cache knows."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

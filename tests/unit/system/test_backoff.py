@@ -1,7 +1,5 @@
 """The delays between attempts."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from kvcore.system.backoff import exponential_delays

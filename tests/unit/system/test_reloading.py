@@ -1,7 +1,5 @@
 """A file that is read again when it changes: tokens and keys are replaced without a restart."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

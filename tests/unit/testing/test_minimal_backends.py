@@ -3,8 +3,6 @@
 The store is the one in docs/extend/backends.md.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The fixtures for applications, in a project of their own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The conformance suites find broken backends: each backend here breaks one promise, and the named tests fail."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Errors on the wire: a client raises the error that the node raised."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """What all kinds of group do: check the limits of each request, and send each request exactly one response."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sized

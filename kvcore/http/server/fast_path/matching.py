@@ -4,8 +4,6 @@ Whatever is unusual or invalid in a head is left to the handlers. If a request h
 which error comes first.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from functools import lru_cache

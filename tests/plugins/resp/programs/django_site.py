@@ -3,8 +3,6 @@
 It prints the number of requests for each line of input, and at the end what the visitors have seen, as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A node in memory that can do what exports and imports need."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Exports: the file has every key once, and appears under its name only when it is complete."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

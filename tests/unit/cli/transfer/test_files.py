@@ -1,7 +1,5 @@
 """Files of an export or import: a key comes back from its line unchanged, and no damage goes unnoticed."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

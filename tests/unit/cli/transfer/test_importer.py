@@ -1,7 +1,5 @@
 """Imports: each line is written, skipped or kept as failed, also when the import was interrupted."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

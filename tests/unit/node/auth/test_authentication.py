@@ -1,7 +1,5 @@
 """Which requests need a token, depending on the settings."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvcore's own tokens: which are known, what they allow, and which descriptions of them are refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

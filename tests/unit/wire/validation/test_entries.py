@@ -1,7 +1,5 @@
 """The exact limits of keys, values, media types and restored entries."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

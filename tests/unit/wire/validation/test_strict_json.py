@@ -1,7 +1,5 @@
 """JSON that kvcore refuses although msgspec accepts it, compared with a slower check by the standard library."""
 
-from __future__ import annotations
-
 import gc
 import json
 import math
