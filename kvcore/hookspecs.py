@@ -9,29 +9,24 @@ The argument `settings` is the `Settings` of the node or worker. `plugin_setting
 the same plugin returns from `kvcore_settings`, or None if it has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING
 
 import pluggy
+lazy import msgspec
+lazy import typer
+lazy from litestar.types import ControllerRouterHandler
 
-if TYPE_CHECKING:
-    import msgspec
-    import typer
-    from litestar.types import ControllerRouterHandler
-
-    from kvcore.backends.authenticator import AuthenticatorFactory
-    from kvcore.backends.cache import Cache
-    from kvcore.backends.dependency import Dependency
-    from kvcore.backends.factory import BackendFactory
-    from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
-    from kvcore.backends.queue import Queue
-    from kvcore.backends.store import Store
-    from kvcore.backends.tracer import TracerFactory
-    from kvcore.backends.wrapper import StoreWrapper
-    from kvcore.config.settings import Settings
+lazy from kvcore.backends.authenticator import AuthenticatorFactory
+lazy from kvcore.backends.cache import Cache
+lazy from kvcore.backends.dependency import Dependency
+lazy from kvcore.backends.factory import BackendFactory
+lazy from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
+lazy from kvcore.backends.queue import Queue
+lazy from kvcore.backends.store import Store
+lazy from kvcore.backends.tracer import TracerFactory
+lazy from kvcore.backends.wrapper import StoreWrapper
+lazy from kvcore.config.settings import Settings
 
 PROJECT = "kvcore"
 

@@ -4,11 +4,6 @@ Every process loads every installed plugin, so this module imports neither the s
 a name that needs them: `Settings` and the helpers for commands.
 """
 
-from __future__ import annotations
-
-from importlib import import_module
-from typing import TYPE_CHECKING, Final
-
 from kvcore.backends import slots
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
@@ -135,13 +130,11 @@ from kvcore.wire.decoding import json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
 from kvcore.wire.validation.entries import detect_media_type
 from kvcore.wire.validation.strict_json import check_json
-
-if TYPE_CHECKING:
-    from kvcore.cli._connection import Connection, connected
-    from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
-    from kvcore.cli._restored_tokens import can_keep_tokens, print_restored_tokens
-    from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
-    from kvcore.config.settings import Settings
+lazy from kvcore.cli._connection import Connection, connected
+lazy from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
+lazy from kvcore.cli._restored_tokens import can_keep_tokens, print_restored_tokens
+lazy from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
+lazy from kvcore.config.settings import Settings
 
 __all__ = (
     "ABSENT",
@@ -301,29 +294,3 @@ __all__ = (
     "version_ms",
     "version_stamp",
 )
-
-_LAZY: Final = {
-    "Connection": "kvcore.cli._connection",
-    "connected": "kvcore.cli._connection",
-    "AsJson": "kvcore.cli._output",
-    "format_table": "kvcore.cli._output",
-    "print_message": "kvcore.cli._output",
-    "progress_bar": "kvcore.cli._output",
-    "show": "kvcore.cli._output",
-    "can_keep_tokens": "kvcore.cli._restored_tokens",
-    "print_restored_tokens": "kvcore.cli._restored_tokens",
-    "ConfigFile": "kvcore.cli.settings",
-    "load_plugin_settings": "kvcore.cli.settings",
-    "load_settings": "kvcore.cli.settings",
-    "Settings": "kvcore.config.settings",
-}
-
-
-def _import_lazily(name: str) -> object:
-    if name not in _LAZY:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_LAZY[name]), name)
-
-
-if not TYPE_CHECKING:  # a type checker would accept every misspelled name
-    __getattr__ = _import_lazily

@@ -1,12 +1,11 @@
 """`python -m deploy.nginx`: write the configuration of NGINX for kvcore."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from deploy.nginx.configuration import render
@@ -15,7 +14,6 @@ from kvcore.config import build_limits
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import SettingsError
 from kvcore.system.environment import decode_text
-from kvcore.wire.decoding import convert
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -147,7 +145,7 @@ def main(
         "maintenance_file": maintenance_file,
     }
     try:
-        proxy = convert(
+        proxy = msgspec.convert(
             {name: value for name, value in options.items() if value is not None} | {"limits": _load_limits(limits)},
             Proxy,
         )

@@ -1,7 +1,5 @@
 """Runs API nodes and workers as separate processes against existing servers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -9,13 +7,14 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from deploy.servers.group import ServerGroup
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, wait_until
 from kvcore import __version__
 from kvcore.config.settings import CacheSettings
-from kvcore.wire.decoding import convert
 from kvcore.wire.health import Health
 
 SettingValue = str | bool | int | float | Sequence[str]
@@ -142,7 +141,7 @@ def _can_use_tiers(node: NodeProcess) -> bool:
     if status != HTTPStatus.OK:
         raise ServerError(f"{node.name}: {text}")
 
-    health = convert(json.loads(text), Health)
+    health = msgspec.convert(json.loads(text), Health)
     if health.status == "healthy":
         return True
 

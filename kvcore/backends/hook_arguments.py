@@ -1,20 +1,16 @@
 """What the node passes to the lifespan and to the write check of a plugin."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Final, Literal, Protocol, Self, runtime_checkable
+from typing import Final, Literal, Protocol, Self, runtime_checkable
 
 import msgspec
+lazy from prometheus_client import CollectorRegistry
 
 from kvcore.backends.gateway import Gateway
 from kvcore.backends.service import Service
 from kvcore.backends.store import Store
 from kvcore.model import JSON, Entry
-
-if TYPE_CHECKING:  # a client that has no server installed also loads plugins
-    from prometheus_client import CollectorRegistry
 
 PLUGIN_CALLER: Final = "plugin:"
 """What `PluginContext.caller` begins with."""
@@ -38,7 +34,7 @@ class PluginContext(Protocol):
     role: Literal["node", "worker"]
     service: Service
     caller: str
-    metrics: CollectorRegistry
+    metrics: "CollectorRegistry"  # noqa: UP037 - a Protocol evaluates its annotations, which would import the library
     problem: str
     info: dict[str, Callable[[], float | None]]
     store: Store | None

@@ -1,6 +1,6 @@
 """kvctl, the command line of kvcore.
 
-Commands import what they need when they run, so that all of them start fast.
+Its modules import lazily what only some commands need, so that all commands start fast.
 """
 
 import atexit
@@ -8,13 +8,14 @@ import gc
 import os
 import re
 import sys
-import traceback
 from importlib.util import find_spec
 from typing import Final
+lazy import traceback
 
 from kvcore.system.environment import get_kvcore_variables
 from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
+lazy from kvcore.cli._app import app
 
 _SERVER_COMMANDS: Final = {"config", "serve", "sqlite", "store", "worker"}
 _START_OBJECTS: Final = 200_000
@@ -31,11 +32,11 @@ def main() -> None:
         sys.exit(f"kvctl: the libraries of this command are not installed: {install_hint(extra)}")
 
     _avoid_collections()
-    from kvcore.cli._app import app
+    run = app  # imports Typer and the commands
 
     try:
         # On Windows, Typer would expand *, ~, $NAME and %NAME% in every argument, even in a quoted key or value.
-        app(prog_name="kvctl", windows_expand_args=False)
+        run(prog_name="kvctl", windows_expand_args=False)
     except Exception:  # noqa: BLE001 - Python would print the traceback with any password in it
         sys.exit(redact(traceback.format_exc().rstrip()))
 

@@ -1,12 +1,10 @@
 """The commands that inspect and maintain a running node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -29,9 +27,7 @@ from kvcore.cli._output import (
 )
 from kvcore.errors import UnavailableError
 from kvcore.system.page_size import PageSize
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, DeadLetter, ReplayResult, SkippedLetter
+lazy from kvcore.client import Client, DeadLetter, ReplayResult, SkippedLetter
 
 _MAX_DEAD_LETTERS: Final = 1000
 _SKIP_REASONS: Final = {

@@ -1,12 +1,10 @@
 """The `batch` command."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import typer
@@ -19,11 +17,14 @@ from kvcore.cli._output import ExitCode, print_message, progress_bar, show, valu
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
 from kvcore.system.environment import NOT_UTF8
 from kvcore.wire.decoding import json_decoder
-
-if TYPE_CHECKING:
-    from kvcore.cli.transfer.reader import Record, Source
-    from kvcore.client import Operation, Result
-    from kvcore.wire.batch import PatchOperation
+lazy from kvcore import client
+lazy from kvcore.cli.transfer.entries import describe_entry_error
+lazy from kvcore.cli.transfer.reader import Record, Source, read_lines
+lazy from kvcore.client import Check, Expire, Get, Increment, Merge, Operation, Result, Value, Written
+lazy from kvcore.wire import batch as wire
+lazy from kvcore.wire.batch import PatchOperation
+lazy from kvcore.wire.validation.bounds import check_bounds
+lazy from kvcore.wire.validation.entries import parse_embedded_value
 
 _MAX_CHUNK_LINES: Final = 1000
 _MAX_CHUNK_CHARS: Final = 4 << 20
@@ -66,8 +67,6 @@ def batch(
     kvctl batch operations.jsonl --atomic
     echo '{"op": "put", "key": "greeting", "value": "hello"}' | kvctl batch -
     """
-    from kvcore.cli.transfer.reader import Source, read_lines
-
     get_max_value_bytes = partial(fetch_max_value_bytes, connection)
     if atomic:
         if ack == "accepted":
@@ -108,8 +107,6 @@ def batch(
 
 def _read_chunks(records: Iterable[Record]) -> Iterator[tuple[list[Operation], int]]:
     """Yield the operations in groups that need little memory, each with the number of its last line."""
-    from kvcore.client import Expire, Get, Merge
-
     operations: list[Operation] = []
     chars = reads = 0
     for record in records:
@@ -128,8 +125,6 @@ def _read_chunks(records: Iterable[Record]) -> Iterator[tuple[list[Operation], i
 
 def _read_transaction(source: Source) -> list[Record]:
     """Return all lines of a file. Raises RequestError as soon as they are too many for one request."""
-    from kvcore.cli.transfer.reader import read_lines
-
     records = []
     chars = 0
     for record in read_lines(source):
@@ -146,8 +141,6 @@ def _read_transaction(source: Source) -> list[Record]:
 
 def _run_transaction(records: list[Record], idempotency_key: str | None, connection: Connection) -> None:
     """Run all lines as one transaction. Print the results, or the lines whose conditions have failed."""
-    from kvcore.client import Check, Get
-
     operations = [_parse_operation(record) for record in records]
     is_write = any(not isinstance(operation, Get | Check) for operation in operations)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
@@ -173,8 +166,6 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
 
 def _describe_failure(operation: Operation, version: str | None) -> str:
     """Return what is the matter with the key of an operation whose condition has failed."""
-    from kvcore.client import Increment
-
     state = f"has version {version}" if version else "does not exist"
     if not isinstance(operation, Increment) or (operation.minimum is None and operation.maximum is None):
         return state
@@ -189,10 +180,6 @@ def _parse_operation(record: Record) -> Operation:
     Raises:
         RequestError: the line is not an operation.
     """
-    from kvcore import client
-    from kvcore.wire import batch as wire
-    from kvcore.wire.validation.entries import parse_embedded_value
-
     try:
         if record.problem:
             raise RequestError(record.problem)
@@ -233,8 +220,6 @@ def _parse_operation(record: Record) -> Operation:
 
 def _explain(error: Exception, record: Record) -> str:
     """Return why a line is not an operation, and what to do."""
-    from kvcore.cli.transfer.entries import describe_entry_error
-
     if isinstance(error, UnicodeError) or "\0" in record.text:
         return NOT_UTF8
     if record.problem:
@@ -251,9 +236,6 @@ def _explain(error: Exception, record: Record) -> str:
 
 def _parse_patch(patch: PatchOperation) -> Operation:
     """Return the client's operation for a patch: an increment, a merge, or only a change of the expiry."""
-    from kvcore.client import Expire, Increment, Merge
-    from kvcore.wire.validation.bounds import check_bounds
-
     increment, minimum, maximum = (None if n is UNSET else n for n in (patch.increment, patch.minimum, patch.maximum))
     check_bounds(increment, minimum, maximum)
 
@@ -274,8 +256,6 @@ def _parse_patch(patch: PatchOperation) -> Operation:
 
 def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     """Return the result of an operation as members of a JSON document."""
-    from kvcore.client import Check, Expire, Increment, Merge, Value, Written
-
     is_patch = isinstance(operation, Increment | Merge | Expire)
     members: dict[str, Any] = {"op": "patch" if is_patch else type(operation).__name__.lower(), "key": operation.key}
 

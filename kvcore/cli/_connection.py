@@ -1,7 +1,5 @@
 """The connection to a node: its options, and errors that say what to do."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re
@@ -10,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, get_type_hints
+from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 
@@ -34,9 +32,7 @@ from kvcore.system.environment import (
     read_small_file,
 )
 from kvcore.system.signatures import get_signature
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, Retries, TlsContext
+lazy from kvcore.client import Client, Retries, TlsContext
 
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
@@ -76,8 +72,6 @@ class Connection:
 
         `unknown_outcome_hint` is the advice for a write that may have been applied.
         """
-        from kvcore.client import Client
-
         with Client(self.url, token=self.token, retries=retries, ssl_context=self.load_tls(self.url)) as client:
             try:
                 yield client
@@ -135,8 +129,6 @@ class Connection:
 
     @cached_property
     def _tls(self) -> TlsContext | None:
-        from kvcore.client import TlsContext
-
         if not (self.ca_file or self.client_cert_file or self.client_key_file):
             return None
         return TlsContext(ca_file=self.ca_file, cert_file=self.client_cert_file, key_file=self.client_key_file)
@@ -190,8 +182,6 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
 
 def long_retries() -> Retries:
     """Return the retry policy for transfers: wait up to two minutes for a node that is down or overloaded."""
-    from kvcore.client import Retries
-
     return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 

@@ -1,9 +1,7 @@
 """The `cp` and `mv` commands."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,9 +11,10 @@ from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, hint_at_prefix
 from kvcore.cli._prefixes import build_prefix_warning
 from kvcore.cli._transfer import NoSnapshot, check_feed
 from kvcore.errors import ConditionFailedError, KvcoreError
-
-if TYPE_CHECKING:
-    from kvcore.client import Client
+lazy from kvcore.cli.transfer.copier import Copier
+lazy from kvcore.cli.transfer.export_reader import Progress
+lazy from kvcore.cli.transfer.exporter import read_export
+lazy from kvcore.client import Client
 
 Source = Annotated[str, typer.Argument(metavar="SOURCE", show_default=False, parser=read_key)]
 Target = Annotated[str, typer.Argument(metavar="TARGET", show_default=False, parser=read_key)]
@@ -76,8 +75,6 @@ def mv(
 def _copy_key(
     connection: Connection, source: str, target: str, *, is_move: bool, overwrite: bool, as_json: bool
 ) -> None:
-    from kvcore.cli.transfer.copier import Copier
-
     if source == target:
         raise typer.BadParameter("it is the same key as SOURCE", param_hint="TARGET")
     if target.endswith("/") and not source.endswith("/"):
@@ -109,10 +106,6 @@ def _copy_prefix(
     is_snapshot: bool = False,
 ) -> None:
     """Copy or move all keys with a prefix, and print the counts. Exit with an error if any key is left out."""
-    from kvcore.cli.transfer.copier import Copier
-    from kvcore.cli.transfer.export_reader import Progress
-    from kvcore.cli.transfer.exporter import read_export
-
     with connection.open() as client:
         _check_prefixes(client, source, target, is_move=is_move)
         if is_snapshot:

@@ -1,16 +1,12 @@
 """Notices that a node is started in another folder than the one with its database."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvcore.errors import SettingsError
-
-if TYPE_CHECKING:
-    from kvcore.config import ResolvedSettings
-    from kvcore.registry import PluginRegistry
+lazy from kvcore.backends.capabilities import Capability
+lazy from kvcore.config import ResolvedSettings
+lazy from kvcore.registry import PluginRegistry
 
 
 def check_folder(resolved: ResolvedSettings, plugins: PluginRegistry, *, has_config_option: bool) -> None:
@@ -18,8 +14,6 @@ def check_folder(resolved: ResolvedSettings, plugins: PluginRegistry, *, has_con
 
     This concerns a store that only one node can use, and that has the setting `path`, such as SQLite.
     """
-    from kvcore.backends.capabilities import Capability
-
     name = resolved.settings.store.backend
     setting = getattr(resolved.backends["store"], "path", None)
     is_shared = Capability.SHARED in plugins.choose("store", name).capabilities

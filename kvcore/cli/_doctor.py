@@ -1,13 +1,11 @@
 """The `doctor` command."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -30,13 +28,13 @@ from kvcore.errors import KvcoreError, PluginError
 from kvcore.system.environment import LOCAL_URL, URL_VARIABLE, complete_url
 from kvcore.system.secret import redact, redact_all
 from kvcore.system.signals import signal_handler
-
-if TYPE_CHECKING:
-    from kvcore.backends.factory import Finding
-    from kvcore.cli._findings import NodeFindings
-    from kvcore.cli._snapshots import NodeSnapshot
-    from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding
-    from kvcore.node.admin.doctor import TierFindings
+lazy from kvcore.backends.factory import Finding
+lazy from kvcore.cli._findings import NodeFindings, diagnose
+lazy from kvcore.cli._refusals import add_refusals, check_machine
+lazy from kvcore.cli._snapshots import NodeSnapshot, take_snapshots
+lazy from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding, exercise
+lazy from kvcore.client import Client, Cluster, Health
+lazy from kvcore.node.admin.doctor import TierFindings, examine
 
 _EXERCISE_PREFIX: Final = "kvctl-doctor/"
 _RANKS: Final = {"error": 0, "warning": 1}
@@ -106,10 +104,6 @@ def doctor(
             tiers = {"store": store, "cache": cache, "queue": queue}
             resolved, plugins = load_settings(profile, config, overrides, tiers)
 
-            # Only now, because `load_settings` explains a missing server, whose libraries these modules need.
-            from kvcore.cli._refusals import add_refusals, check_machine
-            from kvcore.node.admin.doctor import examine
-
             with suppress(PluginError):  # `examine` reports the broken plugins
                 check_plugins(ctx, resolved, plugins)
             local_findings = check_machine(resolved, plugins, is_worker=is_worker, has_config_option=config is not None)
@@ -121,9 +115,6 @@ def doctor(
         print_message("to check the servers of cache, queue and store too, add --config or --profile")
 
     if url and not exercise:
-        from kvcore.cli._findings import diagnose
-        from kvcore.cli._snapshots import take_snapshots
-
         print_message("checking nodes and workers")
         snapshots = asyncio.run(take_snapshots(url, connection))
         summary = _summarize(snapshots)
@@ -148,8 +139,6 @@ def doctor(
 
 def _summarize(snapshots: Sequence[NodeSnapshot]) -> str:
     """Return the summary of `kvctl status`, or of the first process that has problems, or "" if none has any."""
-    from kvcore.client import Cluster, Health
-
     states = [("the cluster", snapshot.cluster) for snapshot in snapshots]
     for name, state in [*states, *((snapshot.url, snapshot.health) for snapshot in snapshots)]:
         if isinstance(state, Cluster | Health) and state.problems:
@@ -163,9 +152,6 @@ def _rank(finding: Finding | StepFinding) -> int:
 
 def _exercise_node(connection: Connection, url: str, parent: str, *, as_json: bool) -> ExerciseFindings:
     """Run the self-test, and print its verdict. Without `as_json`, also print each step when it ends."""
-    from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding, exercise
-    from kvcore.client import Client
-
     findings: list[StepFinding] = []
 
     def report(finding: StepFinding) -> None:
@@ -198,8 +184,6 @@ def _print(text: str) -> None:
 
 
 def _format_section(section: TierFindings | NodeFindings | ExerciseFindings) -> str:
-    from kvcore.node.admin.doctor import TierFindings
-
     if isinstance(section, TierFindings):
         lines = [f"{section.tier} ({section.backend})" if section.tier else "this machine"]
     else:

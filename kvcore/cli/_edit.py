@@ -1,7 +1,5 @@
 """The `edit` command."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -14,7 +12,7 @@ from codecs import BOM_UTF8
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import typer
@@ -26,9 +24,8 @@ from kvcore.cli.files import open_output, translate_write_errors
 from kvcore.errors import ConditionFailedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
 from kvcore.system.signals import signal_handler
-
-if TYPE_CHECKING:
-    from kvcore.client import Value, Written
+lazy from kvcore.client import Value, Written
+lazy from kvcore.wire.validation.strict_json import check_json
 
 _MAX_FILE_STEM_CHARS: Final = 60
 _MIN_EDIT_S: Final = 2
@@ -193,8 +190,6 @@ def _to_text(key: str, value: Value | None) -> bytes:
 
 def _from_text(text: bytes, old: Value | None) -> bytes:
     """Return the value to store, in the form of the old value. Raise RequestError if the text is not valid."""
-    from kvcore.wire.validation.strict_json import check_json
-
     try:
         string = text.decode()
     except UnicodeDecodeError:
@@ -222,8 +217,6 @@ def _from_text(text: bytes, old: Value | None) -> bytes:
 
 def _to_new_value(text: bytes) -> bytes:
     """Return JSON as it is, and other text as a JSON string. Raise RequestError if the text is mistyped JSON."""
-    from kvcore.wire.validation.strict_json import check_json
-
     try:
         check_json(text)
     except RequestError as error:
@@ -238,8 +231,6 @@ def _to_new_value(text: bytes) -> bytes:
 
 def _check_media_type(text: bytes, old: Value) -> None:
     """Raise RequestError if the edited text no longer fits its media type. The node checks only application/json."""
-    from kvcore.wire.validation.strict_json import check_json
-
     remedy = "use `kvctl put KEY --file FILE --media-type TYPE`"
     if _OTHER_CHARSET.search(old.media_type) and not text.isascii():
         raise RequestError(f"the text needs UTF-8, but the media type is {old.media_type}. Keep to ASCII, or {remedy}")

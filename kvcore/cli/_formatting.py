@@ -1,14 +1,10 @@
 """Values and their metadata as text."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy import msgspec
 
 from kvcore.cli._output import format_table, format_text
 from kvcore.wire.decoding import json_decoder
-
-if TYPE_CHECKING:
-    from kvcore.client import ListedKey, Value
+lazy from kvcore.client import ListedKey, Value
 
 
 def format_metadata(entry: ListedKey) -> str:
@@ -23,8 +19,6 @@ def format_metadata(entry: ListedKey) -> str:
 
 def format_value(value: Value) -> str:
     """Return a JSON string as its text, and other JSON unchanged."""
-    import msgspec
-
     try:
         return json_decoder(str).decode(value.data)
     except msgspec.DecodeError, UnicodeDecodeError:
@@ -33,8 +27,6 @@ def format_value(value: Value) -> str:
 
 def format_value_line(value: Value) -> str:
     """Return a value on one line. Text is quoted if necessary, and binary data is only described."""
-    import msgspec
-
     try:
         if value.is_json and not value.data.lstrip().startswith(b'"'):
             return msgspec.json.format(value.data, indent=-1).decode()

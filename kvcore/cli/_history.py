@@ -1,12 +1,10 @@
 """The commands for earlier versions and deleted keys: `undo`, `history`, `revert` and `erase-history`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -37,9 +35,8 @@ from kvcore.cli._output import (
 )
 from kvcore.cli._prefixes import confirm_prefix
 from kvcore.errors import ForbiddenError, NotInHistoryError
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
+lazy from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
+lazy from kvcore.wire.history import DAMAGED_RECORD
 
 _DAMAGED: Final = "its record is damaged or lost"
 _REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
@@ -229,8 +226,6 @@ def _format_record(deletion: Deletion) -> tuple[str, str, str, str]:
 
 
 def _is_damaged(deletion: Deletion) -> bool:
-    from kvcore.wire.history import DAMAGED_RECORD
-
     return deletion.author == DAMAGED_RECORD
 
 

@@ -3,8 +3,10 @@
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final
+lazy from mimetypes import MimeTypes
 
 import typer
+lazy import msgspec
 
 from kvcore.cli._connection import Connection
 from kvcore.cli._options import looks_like_literal
@@ -13,6 +15,8 @@ from kvcore.cli.files import open_stdin
 from kvcore.errors import KvcoreError, ValueTooLargeError
 from kvcore.system.environment import NOT_UTF8
 from kvcore.wire.decoding import json_decoder
+lazy from kvcore.model import JSON
+lazy from kvcore.wire.validation.strict_json import check_json
 
 LARGEST_VALUE_BYTES: Final = 64 << 20
 """Our stores take no more. kvctl assumes this limit if a proxy hides the node's own."""
@@ -69,8 +73,6 @@ def _read_within_limit(file: IO[bytes], name: str, connection: Connection) -> by
 
 def parse_value(argument: str, connection: Connection, *, json_value: bool) -> Any:
     """Return the value to store: a string, or JSON as it was written."""
-    import msgspec
-
     text = read_argument(argument, connection, param_hint="VALUE")
     if not json_value:
         return text
@@ -97,8 +99,6 @@ def refuse_json_literal(text: str) -> None:
 
 def hint_at_json_value(text: str) -> None:
     """Print a hint if text looks like JSON."""
-    import msgspec
-
     with suppress(msgspec.DecodeError, RecursionError):
         json_decoder().decode(text.encode())
         print_message("the value was stored as a string. To store a number or other JSON, add --json-value")
@@ -114,11 +114,6 @@ def hint_at_json_value(text: str) -> None:
 
 def guess_media_type(file: str, data: bytes) -> str | None:
     """Return the media type that the extension of a file stands for, or None."""
-    from mimetypes import MimeTypes
-
-    from kvcore.model import JSON
-    from kvcore.wire.validation.strict_json import check_json
-
     # A new instance has only Python's own table, so the result does not depend on the files of this machine.
     _, standard_types = MimeTypes().types_map
     media_type = standard_types.get(Path(file).suffix.lower())

@@ -1,10 +1,8 @@
 """The commands for keys: `get`, `put` and `delete`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -43,10 +41,7 @@ from kvcore.cli._output import (
 )
 from kvcore.cli._prefixes import delete_prefix
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, Value, Written
-
+lazy from kvcore.client import Check, Client, Delete, Get, Retries, Value, Written
 
 _PAGE_SIZE: Final = 1000
 _CHECK_TIMEOUT_S: Final = 2.0
@@ -298,8 +293,6 @@ def _show_value(key: str, value: Value, output: Path | None, *, as_json: bool) -
 
 
 def _get_several(client: Client, keys: list[str], *, from_store: bool, as_json: bool) -> None:
-    from kvcore.client import Get, Value
-
     keys = list(dict.fromkeys(keys))
     results = dict(zip(keys, client.batch(map(Get, keys), from_store=from_store), strict=True))
     values = {key: result for key, result in results.items() if isinstance(result, Value)}
@@ -347,8 +340,6 @@ def _find_absent_keys(connection: Connection, keys: list[str]) -> set[str]:
     Errors are ignored, because the delete may work anyway: the token may be allowed to write but not to read, or the
     store may be down while the queue works.
     """
-    from kvcore.client import Check, Retries
-
     absent: set[str] = set()
     with connection.open(retries=Retries(tries=1, deadline_s=_CHECK_TIMEOUT_S)) as client:
         for start in range(0, len(keys), _PAGE_SIZE):
@@ -369,8 +360,6 @@ def _print_absent(keys: Iterable[str]) -> None:
 
 def _delete_several(client: Client, keys: list[str], absent: set[str], ack: Ack, *, as_json: bool) -> None:
     """Delete keys in a batch, and print the results. `absent` has the keys that did not exist before."""
-    from kvcore.client import Delete, Written
-
     keys = list(dict.fromkeys(keys))
     results = dict(zip(keys, client.batch(map(Delete, keys), ack=ack), strict=True))
     # Each description is a pair: the members for --json, and the line of text.

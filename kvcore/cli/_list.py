@@ -1,7 +1,5 @@
 """The `list` command."""
 
-from __future__ import annotations
-
 import heapq
 import re
 import sys
@@ -9,18 +7,18 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
+lazy import msgspec
 
 from kvcore.cli._connection import Connection, connected
 from kvcore.cli._glob import compile_glob
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, read_key, refuse_options
 from kvcore.cli._output import AsJson, format_key, hint_at_pattern, print_message, show
 from kvcore.wire.decoding import json_decoder
-
-if TYPE_CHECKING:
-    from kvcore.wire.keys import KeyPage, ListedKey
+lazy from kvcore.model import Version, version_ms
+lazy from kvcore.wire.keys import KeyPage, ListedKey
 
 _PAGE_SIZE: Final = 1000
 _LONG_LINE: Final = "{:>10}  {:>6}  {:>7}  {}"
@@ -159,14 +157,10 @@ def _show_lines(lines: list[_Line], final_cursor: str | None, *, long: bool, as_
 
 
 def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
-    import msgspec
-
     return {**json_decoder(dict[str, msgspec.Raw]).decode(msgspec.json.encode(entry)), "cursor": cursor}
 
 
 def _format_long_line(name: str, item: ListedKey | None) -> str:
-    from kvcore.model import Version, version_ms
-
     if item is None:
         return _LONG_LINE.format("-", "-", "-", format_key(name))
 

@@ -1,7 +1,5 @@
 """The `lock` command."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -10,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -19,9 +17,7 @@ from kvcore.cli._options import parse_ttl, read_key
 from kvcore.cli._output import ExitCode, print_message
 from kvcore.errors import LockLostError, LockTimeoutError
 from kvcore.system.signals import signal_handler
-
-if TYPE_CHECKING:
-    from kvcore.client import Lock
+lazy from kvcore.client import Lock
 
 _POLL_S: Final = 0.02
 _GUARD_SCRIPT: Final = Path(__file__).with_name("_lock_guard.py")

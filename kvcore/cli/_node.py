@@ -1,11 +1,10 @@
 """The `serve` and `worker` commands, which run until they are stopped."""
 
-from __future__ import annotations
-
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -25,10 +24,10 @@ from kvcore.cli.settings import (
 )
 from kvcore.errors import KvcoreError
 from kvcore.system.signals import signal_handler
-
-if TYPE_CHECKING:
-    from kvcore.config import ResolvedSettings
-    from kvcore.registry import PluginRegistry
+lazy from kvcore.config import ResolvedSettings
+lazy from kvcore.http.server.run import run_node, run_worker
+lazy from kvcore.node import logs
+lazy from kvcore.registry import PluginRegistry
 
 
 def serve(
@@ -70,8 +69,6 @@ def serve(
         resolved, plugins = load_settings(profile, config, overrides, options)
         build_plugin_commands(plugins, ctx.find_root().command)  # a plugin with a wrong command is broken too
         with _configure_logging(resolved, plugins):
-            from kvcore.http.server.run import run_node
-
             check_folder(resolved, plugins, has_config_option=config is not None)
             run_node(resolved, plugins)
 
@@ -106,8 +103,6 @@ def worker(
         check_worker(resolved, plugins)
 
         with _configure_logging(resolved, plugins):
-            from kvcore.http.server.run import run_worker
-
             run_worker(resolved, plugins)
 
 
@@ -122,10 +117,6 @@ def _handle_early_signals() -> Iterator[None]:
 @contextmanager
 def _configure_logging(resolved: ResolvedSettings, plugins: PluginRegistry) -> Iterator[None]:
     """Configure the log. If the log is in JSON, also log an error that ends the process."""
-    import logging
-
-    from kvcore.node import logs
-
     logs.configure(resolved.settings.log, plugin_code=plugins.find_code())
 
     try:

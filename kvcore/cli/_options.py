@@ -1,23 +1,19 @@
 """Arguments and options that several commands share: keys, versions, durations, idempotency keys and --yes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import typer
 
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT
 from kvcore.cli._output import escape_controls, format_key, hide_passwords, is_escaped_key, parse_key
 from kvcore.wire.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
-
-if TYPE_CHECKING:
-    from kvcore.client import Written
-
+lazy from kvcore.client import Written
+lazy from kvcore.model import is_version
 
 _UNITS_S: Final = {"w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1}
 _DURATION: Final = re.compile("".join(rf"(?:(\d{{1,11}}) *{unit} *)?" for unit in _UNITS_S), re.ASCII | re.IGNORECASE)
@@ -84,8 +80,6 @@ def has_terminal() -> bool:
 
 def check_version(text: str | None) -> str | None:
     """Reject a string that is not a version."""
-    from kvcore.model import is_version
-
     if text is not None and not is_version(text):
         raise typer.BadParameter(f"{text!r} is not a version: use one that a write has printed")
     return text

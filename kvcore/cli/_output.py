@@ -1,7 +1,5 @@
 """Output of all commands: results go to stdout, everything else to stderr."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -12,16 +10,17 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
+lazy import msgspec
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
 
 from kvcore.cli.files import is_stdout, open_output, translate_write_errors
 from kvcore.errors import SettingsError
 from kvcore.system.secret import redact
-
-if TYPE_CHECKING:
-    from kvcore.client import Value
+lazy from kvcore.client import Value
 
 _CONTROL: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]|\r(?!\n)"
@@ -77,8 +76,6 @@ def show(result: Any, text: str, *, as_json: bool) -> None:
 
 def format_json_line(result: Any) -> str:
     """Return a result as one line of JSON, with control characters escaped."""
-    import msgspec
-
     document = msgspec.json.format(msgspec.json.encode(result), indent=-1).decode()
     return _CONTROL.sub(_escape_for_json, document)
 
@@ -237,8 +234,6 @@ def write_value(data: bytes) -> None:
 
 def value_to_dict(value: Value) -> dict[str, object]:
     """Return a value as members of a JSON document. JSON values keep all digits of their numbers."""
-    import msgspec
-
     members: dict[str, object] = {"value_base64": value.data}
     if value.is_json:
         with suppress(msgspec.DecodeError, UnicodeError):  # the response may come from something that is not a node
@@ -255,9 +250,6 @@ def progress_bar(label: str, total: int | None = None, *, hidden: bool = False) 
     if hidden or not sys.stderr.isatty():
         yield lambda keys, done=0: None  # older versions of Rich print an empty line for a disabled bar
         return
-
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
 
     columns: list[ProgressColumn] = [TextColumn("{task.fields[keys]:,} {task.description}")]
     if total is not None:

@@ -1,10 +1,8 @@
 """The commands that update a key on the node: `increment`, `merge` and `expire`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
@@ -23,9 +21,8 @@ from kvcore.cli._options import (
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.errors import ValueGoneError
 from kvcore.wire.decoding import json_decoder
-
-if TYPE_CHECKING:
-    from kvcore.client import Value
+lazy from kvcore.client import Value
+lazy from kvcore.wire.validation.json_errors import describe_json_error
 
 InitialTtl = Annotated[
     int | None,
@@ -103,8 +100,6 @@ def merge(
     try:
         document = json_decoder(msgspec.Raw).decode(data)
     except (msgspec.DecodeError, RecursionError) as error:
-        from kvcore.wire.validation.json_errors import describe_json_error
-
         raise typer.BadParameter(
             f"this is not valid JSON: {describe_json_error(data, error)}", param_hint="PATCH"
         ) from None

@@ -1,7 +1,5 @@
 """What is under a prefix, and deleting it: `du` and `delete --prefix`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys
@@ -9,9 +7,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import typer
+lazy from msgspec.structs import replace
 
 from kvcore.cli._connection import Connection, connected
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, confirm
@@ -24,9 +23,7 @@ from kvcore.errors import (
     RequestError,
 )
 from kvcore.system.environment import LOCAL_URL
-
-if TYPE_CHECKING:
-    from kvcore.client import Ack, Client, DeletedCount
+lazy from kvcore.client import Ack, Client, DeletedCount
 
 _DELIMITER: Final = re.compile("[/:]")
 """The characters that end a folder, as in the console."""
@@ -149,8 +146,6 @@ def _show_deleted(result: DeletedCount, prefix: str, *, undo: bool, as_json: boo
 
 def _recount(client: Client, result: DeletedCount) -> DeletedCount:
     """If the count is 0, ask the node for the real count: a retry counts 0 if a lost attempt deleted the keys."""
-    from msgspec.structs import replace
-
     if result.deletion_id and not result.deleted:
         with suppress(NotInHistoryError):
             return replace(result, deleted=client.deletion(result.deletion_id).keys)

@@ -1,26 +1,24 @@
 """The steps of a start that need no backend, for `kvctl config check` and `kvctl doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING
 
 from kvcore.errors import SettingsError
-
-if TYPE_CHECKING:
-    from kvcore.config import ResolvedSettings
-    from kvcore.registry import PluginRegistry
+lazy from kvcore.backends.capabilities import Capability
+lazy from kvcore.config import ResolvedSettings
+lazy from kvcore.config.settings import NO_QUEUE
+lazy from kvcore.http.server.system import bind_socket
+lazy from kvcore.http.server.tls import load_tls
+lazy from kvcore.node.auth.authentication import check_exposure, open_authenticator
+lazy from kvcore.registry import PluginRegistry
 
 
 def list_checks(
     resolved: ResolvedSettings, plugins: PluginRegistry, *, is_worker: bool
 ) -> dict[str, Callable[[], object]]:
     """Return the checks by their subject. Each calls what the start calls, and so raises the same `KvcoreError`."""
-    from kvcore.node.auth.authentication import check_exposure
-
     checks: dict[str, Callable[[], object]] = {}
     if is_worker:
         checks["worker"] = partial(check_worker, resolved, plugins)
@@ -31,25 +29,18 @@ def list_checks(
     if resolved.settings.tracing.exporter is not None:
         checks["tracing"] = lambda: asyncio.run(_open_tracer(resolved, plugins))
     if resolved.settings.http.tls_cert_file is not None:
-        from kvcore.http.server.tls import load_tls
-
         checks["TLS"] = partial(load_tls, resolved.settings.http)
     return checks
 
 
 def check_address(resolved: ResolvedSettings, *, is_worker: bool) -> None:
     """Raise SettingsError if this machine lacks the address. Leave the port alone, because a node may be using it."""
-    from kvcore.http.server.system import bind_socket
-
     section = "worker" if is_worker else "http"
     bind_socket(section, getattr(resolved.settings, section).host, 0).close()
 
 
 def check_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Raise SettingsError if the nodes have no queue that another process could read, or their cache is not named."""
-    from kvcore.backends.capabilities import Capability
-    from kvcore.config.settings import NO_QUEUE
-
     name = resolved.settings.queue.backend
     if name == NO_QUEUE or Capability.SHARED not in plugins.choose("queue", name).capabilities:
         source = resolved.sources.get("queue.backend", "default")
@@ -67,8 +58,6 @@ def check_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 
 async def _open_authenticator(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
-    from kvcore.node.auth.authentication import open_authenticator
-
     async with open_authenticator(resolved, plugins, on_error=lambda: None):
         pass
 

@@ -1,12 +1,10 @@
 """The `status` command."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -24,10 +22,7 @@ from kvcore.cli._output import (
     write,
 )
 from kvcore.errors import UnavailableError
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, Cluster, ClusterProcess
-
+lazy from kvcore.client import Client, Cluster, ClusterProcess
 
 _REFRESH_S: Final = 2.0
 _SUMMARY_COLUMNS: Final = 100

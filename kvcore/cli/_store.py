@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -12,11 +12,14 @@ from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import NotReadyError, SettingsError, UnsupportedError
-
-if TYPE_CHECKING:
-    from kvcore.backends.factory import BackendFactory
-    from kvcore.config import ResolvedSettings
-    from kvcore.registry import PluginRegistry
+lazy from kvcore.backends.capabilities import Capability
+lazy from kvcore.backends.factory import BackendFactory
+lazy from kvcore.backends.identity import IdentityTracker
+lazy from kvcore.cli._refusals import inspect_backend
+lazy from kvcore.cli._restored_tokens import restore_tokens
+lazy from kvcore.config import ResolvedSettings
+lazy from kvcore.node.dependencies import collect_dependencies, list_remembered, write_rows
+lazy from kvcore.registry import PluginRegistry
 
 app = typer.Typer(
     name="store",
@@ -109,10 +112,6 @@ def accept(
     kvctl store accept --config /etc/kvcore.toml
     kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
     """
-    from kvcore.backends.capabilities import Capability
-    from kvcore.backends.identity import IdentityTracker
-    from kvcore.cli._restored_tokens import restore_tokens
-
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     _print_store(plugins.choose("store", resolved.settings.store.backend), resolved.backends["store"])
 
@@ -177,10 +176,6 @@ def forget(
 
 async def _list_orphans(resolved: ResolvedSettings, plugins: PluginRegistry, name: str) -> set[str]:
     """Return what the store remembers and no installed plugin provides. Refuse `name` if a setting can give it up."""
-    from kvcore.backends.identity import IdentityTracker
-    from kvcore.cli._refusals import inspect_backend
-    from kvcore.node.dependencies import collect_dependencies, list_remembered
-
     plugins.refuse_broken()  # a broken plugin provides nothing, although it is installed
     async with inspect_backend(resolved, plugins, "store", IdentityTracker()) as store:
         if store is None:
@@ -193,8 +188,6 @@ async def _list_orphans(resolved: ResolvedSettings, plugins: PluginRegistry, nam
 
 
 async def _forget(resolved: ResolvedSettings, plugins: PluginRegistry, name: str) -> None:
-    from kvcore.node.dependencies import write_rows
-
     async with AsyncExitStack() as stack:
         store = await plugins.open_component(
             stack, "store", resolved.settings.store.backend, resolved.backends["store"]

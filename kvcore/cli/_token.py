@@ -1,7 +1,5 @@
 """The `token` commands: create, list and revoke tokens, through a node or in the token file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,9 +7,13 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
+from typing import Annotated, Any, Final, get_args
+lazy import fcntl
 
 import typer
+lazy import msgspec
+lazy import tomlkit
+lazy from msgspec.structs import asdict
 
 from kvcore.cli._connection import Connection, connected
 from kvcore.cli._options import Yes, confirm, parse_duration, prefix_flag
@@ -19,10 +21,13 @@ from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, sh
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
 from kvcore.errors import PluginError, SettingsError
 from kvcore.system.environment import URL_VARIABLE, complete_url, decode_text, read_small_file
-from kvcore.wire.decoding import convert
-
-if TYPE_CHECKING:
-    from kvcore.config.settings import Token
+lazy from kvcore.backends.authenticator import Scope
+lazy from kvcore.cli.files import is_stream, replace_file, translate_write_errors
+lazy from kvcore.config.settings import AUTH_TOKENS, Token
+lazy from kvcore.node.auth.tokens import check_unique, hash_token, parse_tokens
+lazy from kvcore.system.extras import require_server
+lazy from kvcore.system.secret import as_secret
+lazy from kvcore.wire.tokens import check_name_is_no_secret, new_token
 
 TokensFile = Annotated[
     Path | None, typer.Option("--file", metavar="FILE", help="The token file. Default: the setting auth.file.")
@@ -105,11 +110,6 @@ def _create_in_store(connection: Connection, entry: dict[str, Any], *, as_json: 
 
 
 def _create_in_file(path: Path | None, configured: tuple[Token, ...], entry: dict[str, Any], *, as_json: bool) -> None:
-    import tomlkit
-
-    from kvcore.node.auth.tokens import check_unique, hash_token
-    from kvcore.wire.tokens import new_token
-
     secret = new_token()
     name = entry["name"]
     entry = {"name": name, "sha256": hash_token(secret).hex(), **entry}
@@ -175,8 +175,6 @@ def list_tokens(
 
 
 def _list_through_node(connection: Connection, *, as_json: bool) -> None:
-    from msgspec.structs import asdict
-
     with connection.open() as client:
         tokens = client.admin.tokens()
 
@@ -270,8 +268,6 @@ def _choose_node(
     url: str | None, file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
 ) -> str | None:
     """Return the URL of the node to ask, or None to use the token file or the configuration."""
-    from kvcore.system.extras import require_server
-
     if url is not None:
         if file is not None:
             raise typer.BadParameter("use either --url for the store, or --file for a token file", param_hint="--url")
@@ -294,9 +290,6 @@ def _load_token_sources(
     connection: Connection, file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
 ) -> tuple[Path | None, tuple[Token, ...]]:
     """Return the token file, and the tokens in the configuration. With --file, the configuration is not read."""
-    from kvcore.config.settings import AUTH_TOKENS
-    from kvcore.system.extras import require_server
-
     if connection.token_file is not None:
         message = "it holds your own token for a node, so it needs --url. To manage the tokens in a file, use --file"
         raise typer.BadParameter(message, param_hint="--token-file")
@@ -313,8 +306,6 @@ def _load_token_sources(
 
 
 def _check_name(name: str) -> None:
-    from kvcore.wire.tokens import check_name_is_no_secret
-
     try:
         check_name_is_no_secret(name)
     except ValueError as error:
@@ -328,8 +319,6 @@ def _warn_of_patterns(prefixes: Sequence[str]) -> None:
 
 
 def _check_scopes(scopes: list[str]) -> None:
-    from kvcore.backends.authenticator import Scope
-
     for scope in scopes:
         if scope not in get_args(Scope):
             message = f"{scope!r} is not a scope: use {', '.join(get_args(Scope))}"
@@ -337,13 +326,8 @@ def _check_scopes(scopes: list[str]) -> None:
 
 
 def _parse_token(entry: dict[str, Any]) -> Token:
-    import msgspec
-
-    from kvcore.config.settings import Token
-    from kvcore.system.secret import as_secret
-
     try:
-        return convert(entry, Token, dec_hook=as_secret)
+        return msgspec.convert(entry, Token, dec_hook=as_secret)
     except msgspec.ValidationError as error:
         raise typer.BadParameter(str(error)) from None
 
@@ -366,8 +350,6 @@ def _parse_expiry(text: str) -> datetime:
 
 
 def _read_tokens(path: Path) -> tuple[Token, ...]:
-    from kvcore.node.auth.tokens import parse_tokens
-
     try:
         return parse_tokens(read_small_file(path), str(path))
     except OSError as error:
@@ -380,13 +362,6 @@ def _edit_token_file(path: Path, configured: tuple[Token, ...]) -> Iterator[tupl
 
     The file stays as it is if a node would refuse the new content. Other processes that want to change the file wait.
     """
-    import fcntl
-
-    import tomlkit
-
-    from kvcore.cli.files import is_stream, replace_file, translate_write_errors
-    from kvcore.node.auth.tokens import check_unique, parse_tokens
-
     if is_stream(path):
         raise SettingsError(f"cannot change {path}: the token file must be a regular file")
 

@@ -1,14 +1,12 @@
 """The `export` and `import` commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, Literal, cast
+from typing import Annotated, Final, Literal, cast
 
 import typer
 
@@ -30,13 +28,17 @@ from kvcore.errors import (
 )
 from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
-
-if TYPE_CHECKING:
-    from kvcore.cli.transfer.export_reader import ExportSummary
-    from kvcore.cli.transfer.importer import ImportOptions, ImportSummary
-    from kvcore.cli.transfer.store_address import StoreAddress
-    from kvcore.cli.transfer.writer import BatchWriter
-    from kvcore.client import Caller, Client, Limits
+lazy from kvcore.cli.transfer.dry_run import DryRunWriter
+lazy from kvcore.cli.transfer.export_reader import ExportSummary
+lazy from kvcore.cli.transfer.exporter import export as export_keys
+lazy from kvcore.cli.transfer.exporter import export_file
+lazy from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, write_batches
+lazy from kvcore.cli.transfer.reader import Source
+lazy from kvcore.cli.transfer.redis_connection import RedisConnection
+lazy from kvcore.cli.transfer.redis_reader import RedisReader
+lazy from kvcore.cli.transfer.store_address import StoreAddress
+lazy from kvcore.cli.transfer.writer import BatchWriter, Comparison, ItemWriter
+lazy from kvcore.client import Caller, Client, Limits
 
 _URL: Final = re.compile(r"(?:redis|valkey|unix)[\w+-]*:/", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
@@ -91,9 +93,6 @@ def export(
     kvctl export session/ > sessions.jsonl
     kvctl export --output backup.jsonl.zst
     """
-    from kvcore.cli.transfer.exporter import export as export_keys
-    from kvcore.cli.transfer.exporter import export_file
-
     may_mean_file = output is None and prefix.endswith((".json", ".jsonl", ".gz", ".zst"))
     prefix = choose_prefix(prefix, prefix_option)
 
@@ -237,10 +236,6 @@ def import_keys(
     kvctl import redis://127.0.0.1:6379/0 --match 'session:*' --dry-run
     kvctl import redis://127.0.0.1:6379/0 --raw --prefix redis/0/
     """
-    from kvcore.cli.transfer.importer import Importer, ImportOptions
-    from kvcore.cli.transfer.reader import Source
-    from kvcore.cli.transfer.store_address import StoreAddress
-
     options = ImportOptions(prefix=prefix, keep_versions=keep_versions, overwrite=overwrite, media_type=media_type)
     if _URL.match(file):
         has_media_type = media_type != "application/octet-stream"
@@ -325,10 +320,6 @@ def _import_redis(
     if not find_spec("redis"):
         raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
 
-    from kvcore.cli.transfer.importer import ImportSummary, write_batches
-    from kvcore.cli.transfer.redis_connection import RedisConnection
-    from kvcore.cli.transfer.redis_reader import RedisReader
-
     summary = ImportSummary()
 
     def report(failures: list[tuple[bytes, KvcoreError]]) -> None:
@@ -376,9 +367,6 @@ def _format_redis_name(name: bytes) -> str:
 def _choose_writer(
     connection: Connection, client: Client, limits: Limits | None, options: ImportOptions, *, dry_run: bool
 ) -> BatchWriter:
-    from kvcore.cli.transfer.dry_run import DryRunWriter
-    from kvcore.cli.transfer.writer import Comparison, ItemWriter
-
     if limits and dry_run:
         comparison = None if options.keep_versions or options.overwrite else Comparison(client)
         return DryRunWriter(
@@ -446,8 +434,6 @@ def _fetch_caller(connection: Connection) -> Caller | None:
 
 
 def _fetch_store_address(connection: Connection) -> StoreAddress:
-    from kvcore.cli.transfer.store_address import StoreAddress
-
     caller = _fetch_caller(connection)
     return StoreAddress(redact(connection.url).rstrip("/"), caller.store_id if caller else None)
 

@@ -1,7 +1,5 @@
 """The `watch` command."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex
@@ -13,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -23,9 +21,8 @@ from kvcore.cli._output import format_json_line, hint_at_pattern, print_message,
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
 from kvcore.system.environment import decode_text, read_small_file
 from kvcore.system.signals import signal_handler
-
-if TYPE_CHECKING:
-    from kvcore.client import Change, ChangePage, Client
+lazy from kvcore.cli.files import replace_file
+lazy from kvcore.client import Change, ChangePage, Client
 
 
 @connected
@@ -116,8 +113,6 @@ class _SavedCursor:
         self.cursor = self._saved_cursor or after
 
     def save(self, cursor: str) -> None:
-        from kvcore.cli.files import replace_file
-
         self.cursor = cursor
         if self._file and cursor != self._saved_cursor:
             with _defer_signals():

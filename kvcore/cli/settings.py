@@ -1,7 +1,5 @@
 """The options for settings, for the commands of kvcore and of plugins."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re
@@ -10,18 +8,20 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy import structlog
+lazy from litestar import Litestar
+lazy from litestar.logging import LoggingConfig
 
 from kvcore.errors import SettingsError
 from kvcore.system.environment import CONFIG_VARIABLE
 from kvcore.system.secret import redact
-
-if TYPE_CHECKING:
-    from kvcore.config import ResolvedSettings
-    from kvcore.registry import PluginRegistry
-
+lazy from kvcore.config import ResolvedSettings, resolve
+lazy from kvcore.node import logs
+lazy from kvcore.registry import PluginRegistry, load_plugins
+lazy from kvcore.system.extras import require_server
 
 Profile = Annotated[
     str | None, typer.Option("--profile", help="The profile: memory, embedded (default) or production.")
@@ -68,10 +68,6 @@ def load_settings(
         SettingsError: a setting is not valid; the message says where it was set.
         PluginError: a backend in the settings is not installed, or the server is not.
     """
-    from kvcore.config import resolve
-    from kvcore.registry import load_plugins
-    from kvcore.system.extras import require_server
-
     flags = dict(map(_parse_override, overrides or ()))
     # Options such as --port take precedence over --set.
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
@@ -87,10 +83,7 @@ def load_settings(
 def hold_records() -> AbstractContextManager[None]:
     """Return `kvcore.node.logs.hold_records`, and protect the log from Litestar, if the server is installed."""
     try:
-        from litestar import Litestar
-        from litestar.logging import LoggingConfig
-
-        from kvcore.node import logs
+        _ = Litestar, LoggingConfig, logs  # imports them
     except ImportError:
         return nullcontext()  # `load_settings` says what to install
 
@@ -108,8 +101,6 @@ def hide_secrets_from_structlog() -> None:
     """Let structlog print redacted lines to standard error. By default, its tracebacks show all local variables."""
     if find_spec("structlog") is None:
         return
-
-    import structlog
 
     if not structlog.is_configured():
         render = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)

@@ -1,12 +1,14 @@
 """The connections of a client. Each process and each event loop opens its own when it first needs them."""
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
+lazy import asyncio
 
 from kvcore.client._dispatch import AsyncDispatcher, AsyncTransport, Dispatcher, Transport
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._per_process import PerProcess
+lazy from kvcore.client._aiohttp import AiohttpTransport
+lazy from kvcore.client._sockets import SocketTransport
 
 _CLOSED: Final = "the client is closed: enter it again with `with` or `async with`, or create another one"
 
@@ -17,9 +19,7 @@ class Connections:
     def __init__(
         self, endpoint: Endpoint, max_connections: int, create_transport: Callable[[Endpoint], Transport] | None
     ) -> None:
-        from kvcore.client._urllib3 import Urllib3Transport  # noqa: PLC0415 - each client imports only its own library
-
-        create = create_transport or Urllib3Transport
+        create = create_transport or SocketTransport
         self._dispatcher = PerProcess(lambda: Dispatcher(endpoint, create(endpoint), max_connections))
         self.is_closed = False
 
@@ -43,8 +43,6 @@ class AsyncConnections:
     def __init__(
         self, endpoint: Endpoint, max_connections: int, create_transport: Callable[[Endpoint], AsyncTransport] | None
     ) -> None:
-        from kvcore.client._aiohttp import AiohttpTransport  # noqa: PLC0415 - each client imports only its own library
-
         create = create_transport or AiohttpTransport
         self._create_dispatcher: Callable[[], AsyncDispatcher] = lambda: AsyncDispatcher(
             endpoint, create(endpoint), max_connections

@@ -1,8 +1,5 @@
 """Sending the attempts of many threads or tasks over a limited number of connections."""
 
-from __future__ import annotations
-
-import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -10,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 from time import monotonic
 from typing import Final, Protocol
+lazy import asyncio
 
 from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.client._request_queue import Group, RequestQueue, Waiter

@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from typing import Final, Self
 from urllib.parse import quote, unquote, urlsplit
-from urllib.request import getproxies_environment
+lazy from urllib.request import getproxies_environment
 
 import msgspec
 
@@ -229,9 +229,13 @@ def _get_proxy(url: Url) -> Url | None:
     Raises:
         SettingsError: the variable does not have the URL of an HTTP proxy.
     """
+    # The function that reads the variables is slow to import.
+    if is_loopback(url.host) or not any(name.lower().endswith("_proxy") for name in os.environ):
+        return None
+
     proxies = getproxies_environment()
     text = (proxies.get(url.scheme) or proxies.get("all", "")).strip()
-    if not text or is_loopback(url.host) or _bypasses_proxy(url, proxies.get("no", "")):
+    if not text or _bypasses_proxy(url, proxies.get("no", "")):
         return None
 
     # The name of the variable that the proxy comes from, for the error message.

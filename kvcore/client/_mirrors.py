@@ -1,6 +1,5 @@
 """`Mirror` and `AsyncMirror`: the reads, and the threads or tasks in the background."""
 
-import asyncio
 import concurrent.futures
 import inspect
 import threading
@@ -17,6 +16,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from typing import Any, Final, NoReturn, Self, overload
+lazy import asyncio
 
 from kvcore.client._mirror_follower import MAX_AGE_S, Follower, MirrorOptions
 from kvcore.client._per_process import PerProcess

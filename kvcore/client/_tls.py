@@ -5,7 +5,7 @@ import ssl
 from functools import cache, partial
 from typing import Any, Self
 
-import certifi
+lazy import certifi
 
 from kvcore.errors import SettingsError
 from kvcore.system.certificates import create_client_context, load_authorities, load_certificate

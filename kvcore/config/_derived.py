@@ -3,11 +3,12 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
+import msgspec
+
 from kvcore.config._layers import build_layers
 from kvcore.config.settings import MAX_DURATION_S, NO_QUEUE, CacheSettings, LimitSettings, StoreSettings, TierSettings
 from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.registry import KINDS
-from kvcore.wire.decoding import convert
 
 _OPERATION_BYTES: Final = 1 << 20
 """The size of an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
@@ -93,14 +94,14 @@ def build_limits(settings: Mapping[str, Any]) -> LimitSettings:
     values = {path: value.raw for layer in build_layers(settings) for path, value in layer.items()}
 
     # The defaults need checked values.
-    convert(settings.get("limits", {}), LimitSettings)
+    msgspec.convert(settings.get("limits", {}), LimitSettings)
     tree = {"limits": dict(settings.get("limits", {}))}
     for kind in KINDS:
         # A URL or a name can stand in place of the table, as in `queue = "none"`.
         tree[kind] = {"backend": values.get((kind,)) or values[kind, "backend"]}
         if (kind, "deadline_s") in values:
             tree[kind]["deadline_s"] = values[kind, "deadline_s"]
-        convert(tree[kind], TierSettings)
+        msgspec.convert(tree[kind], TierSettings)
 
     add_derived_defaults(tree, {})
-    return convert(tree["limits"], LimitSettings)
+    return msgspec.convert(tree["limits"], LimitSettings)

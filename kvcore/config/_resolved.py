@@ -14,7 +14,6 @@ from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, A
 from kvcore.errors import SettingsError
 from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import HIDDEN, as_secret, redact_all
-from kvcore.wire.decoding import convert
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +71,7 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         SettingsError: a required setting is missing, or one would have no effect.
         PluginError: a chosen plugin is not installed.
     """
-    settings = convert(_extract_core(tree), Settings, dec_hook=as_secret)
+    settings = msgspec.convert(_extract_core(tree), Settings, dec_hook=as_secret)
     _warn_of_unused_tables(tree, "auth", "mode")
     _warn_of_unused_tables(tree, "tracing", "exporter")
 

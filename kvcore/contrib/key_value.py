@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 from urllib.parse import unquote
 
 from key_value.aio.errors import SerializationError
@@ -136,7 +136,7 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
         return names[:limit]
 
 
-def _check_plain_json(value: object) -> None:
+def _check_plain_json(value: Any) -> None:
     """Raise SerializationError where the library would write a tuple as a list, or the dict key 1 as "1"."""
     if type(value) in (dict, frozendict) and all(type(name) is str for name in value):
         _check_plain_json(list(value.values()))

@@ -12,7 +12,7 @@ from litestar import Request
 
 from kvcore.config.settings import LimitSettings
 from kvcore.model import Limits
-from kvcore.wire.decoding import JsonDecoder, convert, json_decoder
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import PatchBody, PatchData, PatchFields, PutBody, PutData
 from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_invalid_utf8
@@ -59,7 +59,7 @@ def parse_query[Q: msgspec.Struct](raw: bytes, schema: type[Q]) -> Q:
         parameters[name] = decode_query_component(raw_value)
 
     try:
-        query = convert(parameters, schema, strict=False)
+        query = msgspec.convert(parameters, schema, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(_describe_query_error(error, schema, parameters)) from None
 
@@ -225,7 +225,7 @@ def parse_patch(body: bytes) -> PatchData:
     return data
 
 
-def _decode[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def _decode[T](body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
     """Return the result of `decode_body`. The error for a likely mistake gets a hint."""
     try:
         return decode_body(body, decoder, max_depth)
@@ -249,7 +249,7 @@ def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
     return max_operations * _OPERATION_BYTES + wide_bytes
 
 
-def decode_many[Q: msgspec.Struct](body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:
+def decode_many[Q: msgspec.Struct](body: bytes, decoder: msgspec.json.Decoder[Q], limits: LimitSettings) -> Q:
     """Decode a body into a Struct whose first field is a list of operations or entries.
 
     Raises:

@@ -140,7 +140,7 @@ async def _read_rows(store: Store, names: Sequence[str]) -> dict[str, Entry]:
 
 
 async def _find_unused(store: Store, names: set[str]) -> set[str]:
-    """Return those of the names that no running process reports. A report that does not say counts for all names."""
+    """Return those of the names that no running process reports. A report that cannot be read counts for all names."""
     unused = set(names)
     for saved in await require(store, Capability.REPORTS).reports():
         if saved.age_ms > 1000 * GONE_AFTER_S:
@@ -151,7 +151,7 @@ async def _find_unused(store: Store, names: set[str]) -> set[str]:
         except msgspec.DecodeError:
             return set()
         if report.status != "stopped":
-            unused -= names if report.dependencies is None else set(report.dependencies)
+            unused -= set(report.dependencies)
     return unused
 
 

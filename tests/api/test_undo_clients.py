@@ -1,7 +1,5 @@
 """History and undo with both Python clients and with kvctl, on a real node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -12,7 +10,7 @@ from msgspec.structs import replace
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.cli import _options
 from kvcore.client import AsyncClient, Client
-from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.client._sockets import SocketTransport
 from kvcore.errors import ConditionFailedError, ForbiddenError, HistoryFullError, NotInHistoryError, UnavailableError
 from kvcore.http.problems import problem_response
 from tests.support.kvctl import kvctl
@@ -48,15 +46,15 @@ def read(client: Client, prefix: str) -> dict[str, Any]:
 
 def fail_once(monkeypatch: pytest.MonkeyPatch, target: str, error: BaseException, *, skip: int = 0) -> None:
     """Raise an error instead of a response to a write, after `skip` such responses."""
-    send, outcomes = Urllib3Transport.send, iter([*[None] * skip, error])
+    send, outcomes = SocketTransport.send, iter([*[None] * skip, error])
 
-    def send_and_fail(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+    def send_and_fail(self: SocketTransport, call: Any, *arguments: Any) -> Any:
         response = send(self, call, *arguments)
         if call.is_write and call.target.startswith(target) and (failure := next(outcomes, None)):
             raise failure
         return response
 
-    monkeypatch.setattr(Urllib3Transport, "send", send_and_fail)
+    monkeypatch.setattr(SocketTransport, "send", send_and_fail)
 
 
 async def test_the_async_client_undoes_and_reverts(history_node: NodeProcess, key: str) -> None:
@@ -148,14 +146,14 @@ def test_a_deletion_that_stops_early_says_how_far_it_has_come(
 ) -> None:
     """The count is that of the first page, because the second request does not reach the node."""
     client.put_many({f"{key}/{number:04}": number for number in range(1100)})
-    send = Urllib3Transport.send
+    send = SocketTransport.send
 
-    def stop_at_second_page(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+    def stop_at_second_page(self: SocketTransport, call: Any, *arguments: Any) -> Any:
         if call.is_write and "cursor=" in call.target:
             raise cause
         return send(self, call, *arguments)
 
-    monkeypatch.setattr(Urllib3Transport, "send", stop_at_second_page)
+    monkeypatch.setattr(SocketTransport, "send", stop_at_second_page)
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", *options)
 
     assert result.exit_code == exit_code
@@ -193,14 +191,14 @@ def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
 ) -> None:
     """The client and kvctl pass on what the node says."""
     response = problem_response(HistoryFullError("no space").with_outcome("unknown"))
-    send = Urllib3Transport.send
+    send = SocketTransport.send
 
-    def refuse_deletions(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+    def refuse_deletions(self: SocketTransport, call: Any, *arguments: Any) -> Any:
         received = send(self, call, *arguments)
         headers = {"content-type": "application/problem+json"}
         return replace(received, status=409, headers=headers, body=response.body) if call.is_write else received
 
-    monkeypatch.setattr(Urllib3Transport, "send", refuse_deletions)
+    monkeypatch.setattr(SocketTransport, "send", refuse_deletions)
     with pytest.raises(HistoryFullError) as caught:
         client.delete_prefix(key)
     assert caught.value.outcome == "unknown"

@@ -1,7 +1,5 @@
 """A paused node does not apply the attempts that clients, or NGINX, have given up meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets
@@ -20,7 +18,7 @@ from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client, Retries, TlsContext
 from kvcore.client._endpoint import Endpoint
-from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.client._sockets import SocketTransport
 from kvcore.errors import UnavailableError
 from tests.deploy.proxy import running_proxy
 from tests.support.certificates import Authority, node_settings
@@ -54,7 +52,7 @@ def test_a_retried_write_does_not_undo_the_next(fault_topology: Topology, balanc
     node, other = fault_topology.service.nodes
     keys, pauses = [f"paused/{secrets.token_hex(8)}" for _ in range(4)], list[float]()
 
-    class RoundRobin(Urllib3Transport):
+    class RoundRobin(SocketTransport):
         def __init__(self, endpoint: Endpoint) -> None:
             super().__init__(endpoint)
             self._turns = itertools.cycle((super().send, healthy._connections.get().transport.send))

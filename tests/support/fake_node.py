@@ -1,7 +1,5 @@
 """A node with scripted responses, for the clients and for kvctl."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections import deque
@@ -16,7 +14,7 @@ from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
-from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.client._sockets import SocketTransport
 from kvcore.wire.idempotency import is_short_lived
 
 VERSION = "0198f3a7c2d10000a1b2c3d4"
@@ -195,5 +193,5 @@ def connect_kvctl(monkeypatch: pytest.MonkeyPatch, handler: Handler) -> None:
         AiohttpTransport, "send", lambda self, *arguments: AsyncFakeTransport(handler, self._endpoint).send(*arguments)
     )
     monkeypatch.setattr(
-        Urllib3Transport, "send", lambda self, *arguments: FakeTransport(handler, self._endpoint).send(*arguments)
+        SocketTransport, "send", lambda self, *arguments: FakeTransport(handler, self._endpoint).send(*arguments)
     )

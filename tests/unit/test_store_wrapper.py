@@ -1,7 +1,5 @@
 """`StoreWrapper`: what it forwards, and what it transforms."""
 
-from __future__ import annotations
-
 import inspect
 import zlib
 from collections.abc import AsyncIterator, Callable
@@ -94,7 +92,7 @@ async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
         result: Any = member(*arguments)
         result = await result if inspect.isawaitable(result) else result
         getattr(inner, name).assert_called_once_with(*arguments)
-        is_void = inspect.signature(member).return_annotation == "None"
+        is_void = inspect.signature(member).return_annotation is None
         assert is_void or result is getattr(inner, name).return_value
 
 

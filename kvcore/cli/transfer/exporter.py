@@ -270,7 +270,7 @@ def _lock(path: Path, lock_path: Path) -> Iterator[None]:
         is_read_only = lock_path.exists() and not os.access(lock_path, os.W_OK)
 
         try:
-            import fcntl
+            import fcntl  # noqa: PLC0415 - Windows lacks it, and must not get a lock file
 
             file = stack.enter_context(lock_path.open("rb" if is_read_only else "ab"))  # NFS needs "ab" for a lock
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

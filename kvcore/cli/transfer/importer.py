@@ -25,7 +25,7 @@ from kvcore.cli.transfer.reader import Record, Source
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.cli.transfer.writer import BatchWriter, Result
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, without_frames
-from kvcore.wire.decoding import convert, json_decoder
+from kvcore.wire.decoding import json_decoder
 
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
@@ -217,7 +217,7 @@ class Importer:
             # The entries after the saved progress are read again, so remove their failures to avoid duplicates.
             os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))
             with suppress(OSError, ValueError, msgspec.MsgspecError), failed_path.open("rb") as file:  # it may be empty
-                self.first_reason = convert(json.loads(file.readline()), FailedEntry).reason
+                self.first_reason = msgspec.convert(json.loads(file.readline()), FailedEntry).reason
 
     def run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         """Import the file with `write`, and call `on_progress` after each batch.
@@ -376,7 +376,7 @@ def _encode_failed_entry(record: Record, reason: str) -> bytes:
 def _unwrap_failed_entry(record: Record) -> Record:
     """Return the entry that a line of a file of failed entries contains."""
     try:
-        failed = convert(json.loads(record.text), FailedEntry)
+        failed = msgspec.convert(json.loads(record.text), FailedEntry)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         return Record(record.number, record.text, str(error))
     return check_again(Record(failed.failed_line, failed.line, prefix=failed.prefix), failed.reason)

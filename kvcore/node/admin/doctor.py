@@ -16,6 +16,7 @@ from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.registry import PluginRegistry
 from kvcore.wire.health import QUEUE_NEEDS_PINS
+lazy from kvcore.node.expiry import check_certificates
 
 _TIMEOUT_S: Final = 20.0
 _SKEW_WARNING_MS: Final = 1000
@@ -31,8 +32,6 @@ class TierFindings(msgspec.Struct, frozen=True, kw_only=True):
 
 async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[TierFindings]:
     """Examine all tiers at the same time."""
-    from kvcore.node.expiry import check_certificates  # noqa: PLC0415 - kvctl imports this module without the server
-
     settings = resolved.settings
     kinds = list(resolved.backends)
     backend_names = [str(getattr(settings, kind).backend) for kind in kinds]

@@ -22,7 +22,6 @@ from kvcore.system.environment import decode_text
 from kvcore.system.reloading import ReloadedFile
 from kvcore.system.secret import as_secret, format_without_value
 from kvcore.system.toml import find_line, parse_toml
-from kvcore.wire.decoding import convert
 
 logger = logging.getLogger(__name__)
 
@@ -214,7 +213,7 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
         raise SettingsError(f"the token file {name} is not valid TOML: {_QUOTATION.sub('…', str(error))}") from None
 
     try:
-        return convert(tree, _File, dec_hook=as_secret).tokens
+        return msgspec.convert(tree, _File, dec_hook=as_secret).tokens
     except msgspec.ValidationError as error:
         # msgspec writes "Object contains unknown field `scope` - at `$.tokens[1]`".
         reason, _, place = format_without_value(error).partition(" - at `$")

@@ -40,9 +40,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     If a process has two reports, the report with the higher `uptime_s` is newer.
 
     `problems` are sentences for people. Code reads `faults` instead: see `kvcore.node.cluster.causes.find_faults`.
-    `faults` is None if it is unknown, because the process runs 0.3 or has no result of a health check.
+    `faults` is None if it is unknown, because the process has no result of a health check.
 
-    `dependencies` names those that the process uses: see `kvcore.node.dependencies`. It is None up to release 0.6.
+    `dependencies` names those that the process uses: see `kvcore.node.dependencies`.
     """
 
     id: str
@@ -60,7 +60,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     has_queue: bool = False
     has_worker: bool = False
     scheme: str = "http"
-    dependencies: tuple[str, ...] | None = None
+    dependencies: tuple[str, ...] = ()
     store_wrappers: dict[str, str] = {}
     tokens: dict[str, TokenCounts] = {}
 

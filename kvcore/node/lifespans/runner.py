@@ -4,14 +4,13 @@ Each lifespan has its own task. So all plugins start and stop together, and a pl
 down does not keep the process from starting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, Final, Literal, cast
 
+import msgspec
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
@@ -29,7 +28,6 @@ from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.places import describe_error
 from kvcore.system.secret import redact
-from kvcore.wire.decoding import convert
 
 logger = logging.getLogger(__name__)
 
@@ -132,7 +130,7 @@ class Lifespan(Collector):
     def read_info(self) -> dict[str, float | None]:
         """Return the results of `context.info`. If one of them is no number, return none, so that `/health` works."""
         results = ((name, function()) for name, function in self.context.info.items())
-        return self._read_part("info", lambda: convert(dict(results), dict[str, int | float | None])) or {}
+        return self._read_part("info", lambda: msgspec.convert(dict(results), dict[str, int | float | None])) or {}
 
     def _read_part(self, part: str, read: Callable[[], Any]) -> Any:
         """Return the result of `read`, or None if it fails. A failure is reported once, and ends with a success."""

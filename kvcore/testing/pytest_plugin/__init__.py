@@ -1,11 +1,10 @@
 """Fixtures that give each test of an application an empty kvcore in memory, and the summary of the conformance suites.
 
-pytest loads this module wherever kvcore is installed, so each fixture imports what it needs when it runs.
+pytest loads this module wherever kvcore is installed, so each fixture imports what it needs when it runs. A
+`lazy import` would not do, because pytest reads every name of a plugin.
 """
 
 # ruff: noqa: PLC0415 - fixtures import when they run, see above
-
-from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator

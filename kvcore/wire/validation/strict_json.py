@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvcore.wire.decoding import JsonDecoder, json_decoder
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_duplicate_member, describe_json_error, describe_number_overflow
 
@@ -79,7 +79,7 @@ def check_json(value: bytes) -> None:
     parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
 
 
-def parse_json[T](body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH) -> T:
+def parse_json[T](body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = MAX_DEPTH) -> T:
     """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
 
     Raises:
@@ -90,7 +90,7 @@ def parse_json[T](body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEP
     return parsed
 
 
-def decode_body[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def decode_body[T](body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
     """Decode a body, without the checks of `check_content`."""
     is_checked_in_pieces = len(body) > _MAX_WHOLE_BYTES
     if not is_checked_in_pieces:
@@ -101,7 +101,7 @@ def decode_body[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     return decoded
 
 
-def decode_unchecked[T](body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+def decode_unchecked[T](body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
     """Decode a body, and raise InvalidRequestError for the errors of the decoder. `max_depth` is for its message."""
     try:
         return decoder.decode(body)

@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from kvcore.plugin import hookimpl
+lazy from kvcore_opentofu.routes import build_router
 
 
 class OpenTofuSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -26,6 +27,4 @@ def kvcore_settings() -> type[OpenTofuSettings]:
 @hookimpl
 def kvcore_routes(settings: Any, plugin_settings: OpenTofuSettings) -> Sequence[Any]:
     """Add the routes below `/tofu/`."""
-    from kvcore_opentofu.routes import build_router  # noqa: PLC0415 - only a node needs Litestar
-
     return [build_router(plugin_settings.prefix, settings.limits.max_value_bytes)]

@@ -1,13 +1,12 @@
 """The settings in `[queue.rabbitmq]`, and the queues that they describe."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, Literal
 from urllib.parse import unquote
 
 import msgspec
 from msgspec import Meta
+lazy from yarl import URL
 
 from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Channel, Secret, SettingsError, parse_url_query
 
@@ -122,7 +121,6 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             return msgspec.structs.replace(self, tls=True).expanded()
         if self.url is None:
             return self
-        from yarl import URL  # noqa: PLC0415 - every process loads this module, but few need the driver's parser
 
         try:
             url = URL(self.url.reveal().strip(), encoded=True)

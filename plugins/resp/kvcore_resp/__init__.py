@@ -15,20 +15,21 @@ the script's grant, and `dialect` translates the source. Each `redis.call` yield
 applies that command's operation. The writes are held back until the script ends, so a stopped script changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
 from kvcore.plugin import SHOULD_AGREE, Gateway, PluginContext, SettingsError, hookimpl
+lazy from kvcore.plugin import Settings
 
-if TYPE_CHECKING:
-    from kvcore.plugin import Settings
+# Only a node that listens needs the rest of the plugin, and only scripts need lupa.
+lazy from kvcore_resp.commands import COMMANDS
+lazy from kvcore_resp.scripts import build_commands
+lazy from kvcore_resp.server import Server
 
 
 class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -65,17 +66,12 @@ def kvcore_lifespan(
 async def _serve(
     context: PluginContext, gateway: Gateway, settings: Settings, plugin_settings: RespSettings
 ) -> AsyncIterator[None]:
-    # Only a node that listens needs the rest of the plugin, and only scripts need lupa.
-    from kvcore_resp.commands import COMMANDS  # noqa: PLC0415 - see above
-    from kvcore_resp.server import Server  # noqa: PLC0415 - see above
-
     commands = COMMANDS
     if plugin_settings.scripts:
         if find_spec("lupa") is None:
             raise SettingsError(
                 "scripts need the library lupa: install it with pip, or set plugins.resp.scripts = false"
             )
-        from kvcore_resp.scripts import build_commands  # noqa: PLC0415 - see above
 
         commands = commands | build_commands()
 

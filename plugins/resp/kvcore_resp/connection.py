@@ -4,8 +4,6 @@ A connection is *busy* from when it joins a round until that round calls `procee
 commands take effect in their order. It joins no round while its client has not read the earlier replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -13,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import repeat
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS, Command
@@ -24,9 +22,7 @@ from kvcore_resp.replies import Reply, encode
 from kvcore_resp.session import NO_TOKEN, CommandCall, Session
 from kvcore_resp.state import Multi
 from kvcore_resp.storage import RespRequester, Storage
-
-if TYPE_CHECKING:
-    from kvcore.plugin import Settings
+lazy from kvcore.plugin import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """The port: how many connections it has, their timeouts, and how it stops."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -9,7 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvcore.plugin import Gateway, KvcoreError, PluginContext, RequestError, SettingsError
 from kvcore_resp.commands import Command
@@ -21,9 +19,7 @@ from kvcore_resp.rounds import Scheduler
 from kvcore_resp.session import Session
 from kvcore_resp.state import State
 from kvcore_resp.storage import Storage
-
-if TYPE_CHECKING:
-    from kvcore.plugin import Settings
+lazy from kvcore.plugin import Settings
 
 _EVICTION_GRACE_S: Final = 1.0
 """For this time after a reply, a connection with a token is not evicted, because a command may be on its way."""

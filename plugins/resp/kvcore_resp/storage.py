@@ -5,14 +5,12 @@ concurrent `DEL` has a higher version. That `DEL` may have replied that the key 
 ever see the `SET`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -42,9 +40,7 @@ from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, PausingRequester, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 from kvcore_resp.watches import Watched, has_changed, read_state
-
-if TYPE_CHECKING:
-    from kvcore.plugin import Settings
+lazy from kvcore.plugin import Settings
 
 _OWN_PREFIX: Final = "kvcore/resp/"
 _OWN_CALLER: Final = "plugin:resp"

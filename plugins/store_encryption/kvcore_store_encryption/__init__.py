@@ -1,17 +1,13 @@
 """Encrypts the values in the store. It is off until `[plugins.store_encryption]` has keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+
+lazy import typer
 
 from kvcore.plugin import Dependency, LazyImport, Store, StoreWrapper, hookimpl
 from kvcore_store_encryption.dependency import build_dependency
 from kvcore_store_encryption.settings import EncryptionSettings
-
-if TYPE_CHECKING:
-    import typer
 
 __all__ = (
     "EncryptionSettings",

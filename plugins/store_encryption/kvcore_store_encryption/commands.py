@@ -1,9 +1,7 @@
 """`kvctl encryption`: shows the encryption keys of each process, and re-encrypts old values with the current key."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import typer
@@ -24,9 +22,7 @@ from kvcore.plugin import (
 )
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest
 from kvcore_store_encryption.settings import WRAPPER_NAME
-
-if TYPE_CHECKING:
-    from kvcore.client import Client
+lazy from kvcore.client import Client
 
 _OFF: Final = "off"
 _MAX_PASSES: Final = 5

@@ -7,11 +7,9 @@ write that is still queued replaces it as usual. The commit skips each key whose
 so it never overwrites a concurrent write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -25,9 +23,7 @@ from kvcore.plugin import (
     UnreadableEntry,
     require,
 )
-
-if TYPE_CHECKING:
-    from kvcore_store_encryption.store import EncryptedStore
+lazy from kvcore_store_encryption.store import EncryptedStore
 
 _PAGE_KEYS: Final = 500
 _PAGE_BYTES: Final = 1 << 20

@@ -1,22 +1,20 @@
 """A durable store in one SQLite file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import cast
+
+lazy import typer
 
 from kvcore.plugin import BackendFactory, Capability, LazyImport, Store, hookimpl
 from kvcore_store_sqlite.settings import SqliteSettings
-
-if TYPE_CHECKING:
-    import typer
-
-    from kvcore.plugin import PluginContext, Settings
-    from kvcore_store_sqlite.store import SqliteStore
+lazy from kvcore.plugin import PluginContext, Settings
+lazy from kvcore_store_sqlite.backups import BackupSchedule
+lazy from kvcore_store_sqlite.commands import commands as build_commands
+lazy from kvcore_store_sqlite.store import SqliteStore
 
 __all__ = ("CAPABILITIES", "SqliteSettings", "kvcore_commands", "kvcore_lifespan", "kvcore_stores")
 
-CAPABILITIES = frozenset(
+CAPABILITIES: frozenset[Capability] = frozenset(
     {
         Capability.DURABLE,
         Capability.LISTING,
@@ -51,7 +49,6 @@ def kvcore_lifespan(context: PluginContext, settings: Settings) -> None:
     """If the node uses this store, tell the store its deadline, and start the scheduled backups."""
     if context.store is None:
         return
-    from kvcore_store_sqlite.backups import BackupSchedule  # noqa: PLC0415 - needs the driver
 
     store = cast("SqliteStore", context.store)
     store.set_deadline(settings.store.deadline_s)
@@ -62,6 +59,4 @@ def kvcore_lifespan(context: PluginContext, settings: Settings) -> None:
 @hookimpl
 def kvcore_commands() -> Iterable[typer.Typer]:
     """Return the commands of `kvctl sqlite`."""
-    from kvcore_store_sqlite.commands import commands  # noqa: PLC0415 - a node does not need Typer
-
-    return [commands()]
+    return [build_commands()]

@@ -11,8 +11,6 @@ The node warns about the backups of any other series, unless an operator has res
 A repair excuses only the series that it has ended, because it brings back no lost write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import logging
@@ -26,7 +24,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from prometheus_client import Gauge
 
@@ -35,10 +33,8 @@ from kvcore_store_sqlite.backup_process import STALL_S, BackupProcess
 from kvcore_store_sqlite.changelog import read_last_number
 from kvcore_store_sqlite.copies import read_database
 from kvcore_store_sqlite.damage import DAMAGE_WARNING
-
-if TYPE_CHECKING:
-    from kvcore.plugin import PluginContext
-    from kvcore_store_sqlite.store import SqliteStore
+lazy from kvcore.plugin import PluginContext
+lazy from kvcore_store_sqlite.store import SqliteStore
 
 logger = logging.getLogger(__name__)
 

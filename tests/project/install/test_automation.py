@@ -1,10 +1,7 @@
 """The workflows, the release script and the shell scripts."""
 
-from __future__ import annotations
-
 import json
 import os
-import json
 import re
 import shutil
 import subprocess

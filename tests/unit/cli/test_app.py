@@ -1,7 +1,5 @@
 """kvctl as a whole: its start, its exit codes, its output, and the commands that plugins add."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess
@@ -57,6 +55,16 @@ def test_only_the_command_that_runs_is_imported() -> None:
     assert modules.intersection(loaded) == {"kvcore.cli._patches"}
     assert "kvcore.registry" not in loaded
     assert is_usual == "True"
+
+
+def test_a_plain_read_imports_no_library_that_it_does_not_use() -> None:
+    """The node is down, so the command has got as far as connecting."""
+    code = "import sys; from kvcore.cli import main\ntry: main()\nfinally: print(*sys.modules)"
+    command = [sys.executable, "-c", code, "get", "k", "--url", "127.0.0.1:2"]
+    loaded = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120).stdout.split()
+
+    assert "kvcore.client._sockets" in loaded
+    assert not {"aiohttp", "asyncio", "certifi", "http.client", "kvcore.client._admin", "urllib3"} & set(loaded)
 
 
 def test_a_mistyped_command_gets_a_suggestion() -> None:

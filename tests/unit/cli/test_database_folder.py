@@ -1,7 +1,5 @@
 """`kvctl serve` creates no empty database because it was started in the wrong folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -40,7 +38,7 @@ def test_a_relative_path_with_a_configuration_elsewhere(
     config.write_text(f"store.sqlite.path = '{path.format(root=tmp_path)}'")
 
     started: list[object] = []
-    monkeypatch.setattr("kvcore.http.server.run.run_node", lambda *arguments: started.append(arguments))
+    monkeypatch.setattr("kvcore.cli._node.run_node", lambda *arguments: started.append(arguments))
     monkeypatch.setattr("kvcore.node.logs.configure", lambda *_, **__: None)
     monkeypatch.chdir(tmp_path / folder)
     if not is_option:

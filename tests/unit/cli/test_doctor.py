@@ -1,7 +1,5 @@
 """What `kvctl doctor --url` concludes from the responses of nodes and workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx
@@ -245,7 +243,7 @@ def test_doctor_and_status_begin_with_the_cause(node: FakeNode, monkeypatch: pyt
     async def take_snapshots(*_: object) -> list[NodeSnapshot]:
         return [make_snapshot(cluster=view)]
 
-    monkeypatch.setattr("kvcore.cli._snapshots.take_snapshots", take_snapshots)
+    monkeypatch.setattr("kvcore.cli._doctor.take_snapshots", take_snapshots)
     assert kvctl("doctor", "--url", A).stdout.startswith(f"{summary}http://d:8001\n")
 
     node.respond_with(httpx.Response(200, json={"data": msgspec.to_builtins(view)}))

@@ -1,7 +1,5 @@
 """`kvctl serve` and `kvctl worker`: their settings, and how a worker runs and ends."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys
@@ -11,7 +9,6 @@ import httpx
 import pytest
 
 from kvcore.config import ResolvedSettings
-from kvcore.http.server import run as server
 from tests.support.kvctl import kvctl
 
 # The queue in memory claims to be shared, so that a worker in its own process accepts it.
@@ -34,7 +31,7 @@ def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_serve_passes_its_options_to_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """An option has precedence over --set, and --set over the file."""
     calls: list[ResolvedSettings] = []
-    monkeypatch.setattr(server, "run_node", lambda resolved, plugins: calls.append(resolved))
+    monkeypatch.setattr("kvcore.cli._node.run_node", lambda resolved, plugins: calls.append(resolved))
     Path("my.toml").write_text("[cache]\nttl_s = 7\nmissing_ttl_s = 8\n", encoding="utf-8")
     options = "--host ::1 --port 0 --profile memory --config my.toml --with-worker"
     assert kvctl("serve", *options.split(), "--set", "cache.missing_ttl_s=3", "--set", "http.port=1").exit_code == 0
@@ -53,7 +50,7 @@ SERVERS = ("--store=postgres://user@db/shop", "--queue=amqp://user:password@brok
 def test_a_worker_gets_its_options_and_needs_the_cache_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the cache of the nodes, it would leave rejected writes there."""
     calls: list[ResolvedSettings] = []
-    monkeypatch.setattr(server, "run_worker", lambda resolved, plugins: calls.append(resolved))
+    monkeypatch.setattr("kvcore.cli._node.run_worker", lambda resolved, plugins: calls.append(resolved))
     assert kvctl("worker", *SERVERS).exit_code == 1
     assert calls == []
 

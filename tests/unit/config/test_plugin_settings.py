@@ -125,7 +125,7 @@ def test_the_table_of_a_missing_or_broken_plugin_is_an_error(table: str, message
 
 def test_a_command_loads_the_settings_of_its_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the plugin is off, the error names its table."""
-    monkeypatch.setattr("kvcore.registry.load_plugins", lambda: load({}))
+    monkeypatch.setattr("kvcore.cli.settings.load_plugins", lambda: load({}))
     (file := tmp_path / "kvcore.toml").touch()
     with pytest.raises(SettingsError, match=r"\[plugins.web_hook\]"):
         load_plugin_settings(HookSettings, file)
@@ -357,7 +357,7 @@ def test_the_template_is_valid_with_a_nested_table(
     plugins = load_plugins(extra=[("nested", SimpleNamespace(kvcore_authenticators=hookimpl(lambda: [factory])))])
     file = tmp_path / "kvcore.toml"
     with monkeypatch.context() as patch:
-        patch.setattr("kvcore.registry.load_plugins", lambda: plugins)
+        patch.setattr("kvcore.cli.settings.load_plugins", lambda: plugins)
         patch.setenv("NOT_SET", "https://shop:in-default-4711@a/")
         assert kvctl("config", "init", file).exit_code == 0
     assert "in-default-4711" not in file.read_text()
@@ -381,7 +381,7 @@ def test_a_frozendict_is_a_table_and_its_secrets_are_hidden() -> None:
     plugins = load_plugins(extra=[("frozen", SimpleNamespace(kvcore_settings=hookimpl(lambda: Frozen)))])
     table = frozendict(
         headers=frozendict(A="frozen-header-4711"),
-        servers=[frozendict(password="frozen-password-4711")],
+        servers=[frozendict({"password": "frozen-password-4711"})],
         urls=frozendict(a="https://example.com/?token=frozen-token-4711"),
     )
     resolved = resolve_mapping(plugins, frozendict(plugins=frozendict(frozen=table)))

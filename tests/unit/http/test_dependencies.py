@@ -1,7 +1,5 @@
 """A process does not serve if it lacks what its store remembers: tokens, a queue, or the dependency of a plugin."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -11,7 +9,6 @@ from typing import Any
 
 import httpx
 import pytest
-from msgspec.structs import replace
 
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
@@ -181,7 +178,7 @@ def reports(monkeypatch: pytest.MonkeyPatch) -> ReportKeeper:
     return keeper
 
 
-@pytest.mark.parametrize("last_user", ["stops", "crashes", "is of release 0.6"])
+@pytest.mark.parametrize("last_user", ["stops", "crashes"])
 async def test_a_store_forgets_what_was_given_up_after_its_last_user(
     store: FakeStore, reports: ReportKeeper, last_user: str
 ) -> None:
@@ -190,8 +187,6 @@ async def test_a_store_forgets_what_was_given_up_after_its_last_user(
         node, _ = await old.enter_async_context(serve(QUEUE))
         if last_user == "crashes":
             node.reporter._build_report = partial(report_as_running, node.reporter._build_report)
-        elif last_user == "is of release 0.6":
-            node.reporter._build_report = partial(report_without_dependencies, node.reporter._build_report)
 
         async with serve({"queue": "none"}):
             await asyncio.sleep(3)
@@ -221,11 +216,6 @@ async def test_a_restart_beside_an_open_node_does_not_disarm_the_store(
 def report_as_running(build: Callable[..., Report], _: str, *arguments: Any, **options: Any) -> Report:
     """Return a report that never says "stopped"."""
     return build("healthy", *arguments, **options)
-
-
-def report_without_dependencies(build: Callable[..., Report], *arguments: Any, **options: Any) -> Report:
-    """Return a report as release 0.6 writes it."""
-    return replace(build(*arguments, **options), dependencies=None)
 
 
 async def test_a_running_node_is_not_stopped(tokens: dict[str, str]) -> None:

@@ -1,7 +1,5 @@
 """No message shows a password, wherever it was put by mistake."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time
@@ -82,7 +80,7 @@ def test_the_log_hides_what_a_driver_quotes() -> None:
 
 def test_a_traceback_has_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
     """A bug still ends kvctl with a traceback."""
-    monkeypatch.setattr("kvcore.cli._app.app", lambda **_: int(TEXTS[0]))
+    monkeypatch.setattr("kvcore.cli.app", lambda **_: int(TEXTS[0]))
     with pytest.raises(SystemExit, match=r"(?s)Traceback.*shop:\*+@"):
         cli.main()
 

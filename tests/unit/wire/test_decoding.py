@@ -1,7 +1,5 @@
 """Threads can use a type for the first time at once. A failure is a crash, so the test has its own process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Annotated
@@ -11,13 +9,14 @@ from kvcore.wire.decoding import json_decoder
 PROGRAM = """
 import dataclasses, os, threading, time, typing
 import msgspec
-from kvcore.wire.decoding import convert, msgpack_decoder
+from msgspec import convert
+from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.kv import Value
 
 def pause():
     # msgspec evaluates this annotation while the outer class is half analysed.
     is_analysing.set()
-    time.sleep(0.02)  # so that the other thread runs now; with the lock, it could send no signal
+    time.sleep(0.02)  # so that the other thread runs now
     return int
 
 def in_child(use):
