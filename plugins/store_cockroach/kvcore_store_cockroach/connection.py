@@ -8,7 +8,7 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, Literal, LiteralString
 
 import msgspec
@@ -242,7 +242,7 @@ class Connection(AsyncConnection[TupleRow]):
         text, names = number_parameters(statement(name, self.server.kind))
         parameters = self._adapt_keys(parameters or {})
         values = self.dumper.dump_sequence([parameters[each] for each in names], [PyFormat.BINARY] * len(names))
-        return Statement(text, name, values, self.dumper.types or ())
+        return Statement(text, name, values, self.dumper.types or (), sum(map(len, filter(None, values))))
 
     async def send(self, statements: Sequence[Statement]) -> list[TupleRow]:
         """Run statements in one round trip, and return the rows of the last query among them.
@@ -270,8 +270,12 @@ class Connection(AsyncConnection[TupleRow]):
         """Return the statements that begin a transaction on PostgreSQL, with the session variables."""
         statements = [Statement(b"BEGIN " + mode)]
         if self.is_behind_pooler:
-            statements += Statement(b"SET LOCAL statement_timeout = '30s'"), self.bind("session", self._session)
+            statements += self._local_settings
         return statements
+
+    @cached_property
+    def _local_settings(self) -> tuple[Statement, Statement]:
+        return Statement(b"SET LOCAL statement_timeout = '30s'"), self.bind("session", self._session)
 
     async def release_locks(self) -> None:
         """Roll back the open transaction, if there is any. If that fails, close the connection."""

@@ -25,27 +25,25 @@ from psycopg.pq.abc import PGconn, PGresult
 from kvcore_store_cockroach.errors import note_statement
 
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b")
+_PADDING: Final = re.compile(r"^ *--.*\n|^ +", re.MULTILINE)
 _LARGE_BYTES: Final = 16 << 10
 """Smaller parameters get no Sync, because the server's reply to each Sync wakes this process once more."""
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """A statement with its parameters in binary format. `name` is its file without `.sql`, if it has a file."""
+    """A statement with `size_bytes` of parameters in binary format. `name` is its file without `.sql`, if any."""
 
     text: bytes
     name: str = ""
     values: Sequence[Buffer | None] = ()
     types: Sequence[int] = ()
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the parameters."""
-        return sum(len(value) for value in self.values if value)
+    size_bytes: int = 0
 
 
 @cache
 def number_parameters(text: str) -> tuple[bytes, Sequence[str]]:
     """Turn `%(keys)b` into `$1`, and so on. Return the new text, and the names in the order of their numbers."""
+    text = _PADDING.sub("", text)  # behind a pooler, each transaction sends and parses the text again
     names = list(dict.fromkeys(_PARAMETER.findall(text)))
     return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", text).encode(), names
 
@@ -75,20 +73,26 @@ class Pipeline:
         self._pgconn.enter_pipeline_mode()
 
         for statement in statements:
-            prepared_name = self._prepared.get(statement.text)
-            if prepared_name is None:
-                prepared_name = next(self._names) if keep_prepared else b""
-                self._pgconn.send_prepare(prepared_name, statement.text, statement.types)
-                self._outstanding.append(_Command(statement.name, statement.text, prepared_name))
-
-            if is_in_transaction and self._outstanding and statement.size_bytes > _LARGE_BYTES:
-                self._sync()
-
+            needs_sync = is_in_transaction and statement.size_bytes > _LARGE_BYTES
             formats = [Format.BINARY] * len(statement.values)
-            self._pgconn.send_query_prepared(prepared_name, statement.values, formats, Format.BINARY)
+            if keep_prepared or needs_sync:
+                name = self._prepared.get(statement.text) or self._prepare(statement, keep_prepared=keep_prepared)
+                if needs_sync and self._outstanding:
+                    self._sync()
+                self._pgconn.send_query_prepared(name, statement.values, formats, Format.BINARY)
+            else:
+                self._pgconn.send_query_params(
+                    statement.text, statement.values, statement.types, formats, Format.BINARY
+                )
             self._outstanding.append(_Command(statement.name))
 
         self._sync()
+
+    def _prepare(self, statement: Statement, *, keep_prepared: bool) -> bytes:
+        name = next(self._names) if keep_prepared else b""
+        self._pgconn.send_prepare(name, statement.text, statement.types)
+        self._outstanding.append(_Command(statement.name, statement.text, name))
+        return name
 
     def _sync(self) -> None:
         self._pgconn.pipeline_sync()
