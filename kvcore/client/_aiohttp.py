@@ -18,7 +18,7 @@ from kvcore.client._endpoint import (
     reset_connection,
     split_upload,
 )
-from kvcore.client._responses import ReceivedResponse
+from kvcore.client._responses import ReceivedResponse, decode_body
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
 
@@ -30,7 +30,11 @@ class AiohttpTransport:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
-        self._options: dict[str, Any] = {"allow_redirects": False, "skip_auto_headers": ("Content-Type",)}
+        self._options: dict[str, Any] = {
+            "allow_redirects": False,
+            "skip_auto_headers": ("Content-Type",),
+            "auto_decompress": False,
+        }
         if proxy := endpoint.proxy:
             self._options |= {"proxy": proxy.origin, "proxy_headers": proxy.proxy_headers()}
 
@@ -73,7 +77,8 @@ class AiohttpTransport:
                 async with response:
                     # The head has arrived. From now on, `sock_read` limits each wait, and the timer only the total.
                     timer.reschedule(deadline_at)
-                    return ReceivedResponse(response.status, response.headers, await response.read(), self._endpoint)
+                    content = decode_body(await response.read(), response.headers)
+                    return ReceivedResponse(response.status, response.headers, content, self._endpoint)
         except (aiohttp.ClientError, OSError) as error:
             raise _translate_error(self._endpoint, error) from None
 

@@ -1,6 +1,8 @@
 """Parsing the responses of a node."""
 
+import gzip
 import re
+import zlib
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Final
@@ -12,6 +14,7 @@ from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
+lazy from kvcore.client._urllib3 import decompress
 
 _ETAG: Final = re.compile(ETAG_PATTERN)
 _OUTAGE_STATUSES: Final = (404, 408, 429)
@@ -27,6 +30,20 @@ class ReceivedResponse(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
     body: bytes
     endpoint: Endpoint
+
+
+def decode_body(body: bytes, headers: Mapping[str, str]) -> bytes:
+    """Return a body without its `Content-Encoding`. Raises `OSError`."""
+    encoding = headers.get("content-encoding")
+    if not (body and encoding):
+        return body
+    if encoding.lower() != "gzip":
+        return decompress(body, encoding)
+
+    try:
+        return gzip.decompress(body)  # urllib3 and aiohttp would take a stream that is cut off for a shorter value
+    except (EOFError, zlib.error) as error:
+        raise ConnectionError(f"the response cannot be decompressed: {error}") from None
 
 
 def json_parser[T](type_: type[T]) -> Callable[[ReceivedResponse], T]:

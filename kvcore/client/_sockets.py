@@ -26,9 +26,9 @@ from kvcore.client._endpoint import (
     split_upload,
 )
 from kvcore.client._http11 import Response, format_head
-from kvcore.client._responses import ReceivedResponse
+from kvcore.client._responses import ReceivedResponse, decode_body
 from kvcore.client._retry import Call
-lazy from kvcore.client._urllib3 import connect_with_tls, decompress
+lazy from kvcore.client._urllib3 import connect_with_tls
 
 _NO_CONTEXT: Final = nullcontext()
 _METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
@@ -76,7 +76,7 @@ class SocketTransport:
             with self._end_on_close(sock) if call.is_long_poll else _NO_CONTEXT:
                 _send_chunks(sock, chunks, limit_next_wait)
                 response.read(receive)
-            body = _decompress(response)
+            body = decode_body(response.body.getvalue(), response.headers)
         except BaseException as error:  # also an interrupt; raised again
             if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
                 reset_connection(sock.fileno())
@@ -177,12 +177,6 @@ def _send_chunks(sock: socket.socket, chunks: list[bytes | memoryview], limit_ne
             sock.sendall(chunk)
     except BrokenPipeError, ConnectionResetError, ssl.SSLEOFError:
         pass  # A node refuses a body that is too large without reading it. Its response can still be read.
-
-
-def _decompress(response: Response) -> bytes:
-    body = response.body.getvalue()
-    encoding = response.headers.get("content-encoding")
-    return decompress(body, encoding) if body and encoding else body
 
 
 def _close_all(idle: list[_Connection]) -> None:

@@ -1,4 +1,4 @@
-"""What `Client` leaves to urllib3: connections with TLS, and decompression.
+"""What the clients leave to urllib3: the connections of `Client` with TLS, and other compressions than gzip.
 
 Importing urllib3 takes a tenth of the time of `kvctl get`, so a plain connection does without this module.
 """

@@ -236,6 +236,8 @@ def test_a_request_has_its_headers_and_a_response_can_be_compressed(connect: Con
         (b"Content-Ty", False),
         (b"", False),
         (b"Content-Encoding: gzip\r\nContent-Length: 3\r\n\r\nabc", False),
+        (b"Content-Encoding: gzip\r\nConnection: close\r\n\r\n" + gzip.compress(b"abc", mtime=0), True),
+        (b"Content-Encoding: gzip\r\nConnection: close\r\n\r\n" + gzip.compress(b"abc", mtime=0)[:13], False),
     ],
 )
 def test_a_value_is_complete_or_an_error(connect: Connect, serve: Serve, rest: bytes, is_complete: bool) -> None:
