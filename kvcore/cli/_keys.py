@@ -8,7 +8,6 @@ import typer
 
 from kvcore.cli._connection import Connection, connected, format_error
 from kvcore.cli._formatting import format_metadata, format_value, format_value_line
-from kvcore.cli._input import guess_media_type, hint_at_json_value, parse_value, read_file, refuse_json_literal
 from kvcore.cli._options import (
     Ack,
     IdempotencyKey,
@@ -39,8 +38,9 @@ from kvcore.cli._output import (
     value_to_dict,
     write_value,
 )
-from kvcore.cli._prefixes import delete_prefix
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
+lazy from kvcore.cli._input import guess_media_type, hint_at_json_value, parse_value, read_file, refuse_json_literal
+lazy from kvcore.cli._prefixes import delete_prefix
 lazy from kvcore.client import Check, Client, Delete, Get, Retries, Value, Written
 
 _PAGE_SIZE: Final = 1000

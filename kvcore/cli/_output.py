@@ -17,9 +17,9 @@ lazy import msgspec
 lazy from rich.console import Console
 lazy from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
 
-from kvcore.cli.files import is_stdout, open_output, translate_write_errors
 from kvcore.errors import SettingsError
 from kvcore.system.secret import redact
+lazy from kvcore.cli.files import is_stdout, open_output, translate_write_errors
 lazy from kvcore.client import Value
 
 _CONTROL: Final = re.compile(

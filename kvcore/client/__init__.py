@@ -11,6 +11,7 @@
 Errors are those of `kvcore.errors`.
 """
 
+from kvcore.client._admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
 from kvcore.client._batch_operations import (
     Check,
     Delete,
@@ -24,23 +25,14 @@ from kvcore.client._batch_operations import (
     Written,
 )
 from kvcore.client._clients import AsyncClient, Client
+from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import Memoized
+from kvcore.client._mirrors import AsyncMirror, Mirror
+from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
-from kvcore.wire.caller import Caller
-from kvcore.wire.changes import Change, ChangePage
-from kvcore.wire.health import CacheStats, Health, NodeCacheStats
-from kvcore.wire.health import ComponentHealth as Tier
-from kvcore.wire.history import Deletion, KeptVersion, KeyHistory, SkippedKey, UndoCounts
-from kvcore.wire.keys import DeletedCount, ListedKey
-from kvcore.wire.keys import KeyPage as Page
-from kvcore.wire.kv import Value
-lazy from kvcore.client._admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
-lazy from kvcore.client._locks import AsyncLock, Lock
-lazy from kvcore.client._mirrors import AsyncMirror, Mirror
-lazy from kvcore.client._near_cache import NearCacheStats
-lazy from kvcore.wire.admin import (
+from kvcore.wire.admin import (
     Backend,
     Channel,
     DeadLetter,
@@ -51,7 +43,9 @@ lazy from kvcore.wire.admin import (
     Setting,
     SkippedLetter,
 )
-lazy from kvcore.wire.cluster import (
+from kvcore.wire.caller import Caller
+from kvcore.wire.changes import Change, ChangePage
+from kvcore.wire.cluster import (
     Cluster,
     ClusterMetrics,
     ClusterProcess,
@@ -60,7 +54,13 @@ lazy from kvcore.wire.cluster import (
     ProcessMetrics,
     TokenTraffic,
 )
-lazy from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList
+from kvcore.wire.health import CacheStats, Health, NodeCacheStats
+from kvcore.wire.health import ComponentHealth as Tier
+from kvcore.wire.history import Deletion, KeptVersion, KeyHistory, SkippedKey, UndoCounts
+from kvcore.wire.keys import DeletedCount, ListedKey
+from kvcore.wire.keys import KeyPage as Page
+from kvcore.wire.kv import Value
+from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList
 
 __all__ = (
     "Ack",

@@ -1,5 +1,6 @@
 """`Client` and `AsyncClient`. They differ only in how they send requests and wait."""
 
+import concurrent.futures
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
@@ -21,16 +22,21 @@ from typing import (
     overload,
 )
 lazy import asyncio
-lazy import concurrent.futures
 
 from msgspec import UNSET, DecodeError
 from msgspec.structs import replace
 
+from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
 from kvcore.client._arguments import to_float, to_int, to_str
 from kvcore.client._connections import AsyncConnections, Connections
 from kvcore.client._decoding import decode_or_default
 from kvcore.client._endpoint import Endpoint
+from kvcore.client._lock_state import LockState
+from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import AsyncMemoizeDecorator, Memo, MemoizeDecorator, Memoizer
+from kvcore.client._mirror_follower import MAX_AGE_S, MirrorOptions
+from kvcore.client._mirrors import AsyncMirror, Mirror
+from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
@@ -48,8 +54,8 @@ from kvcore.client._retry import (
     sync_method,
 )
 from kvcore.client._tracker import Tracker
-from kvcore.client._transaction_types import AsyncTransact, Transact
 from kvcore.client._update import Updater
+from kvcore.client._watch import OnRetry, Watch
 from kvcore.errors import RequestError, SettingsError, UnauthenticatedError
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
@@ -57,13 +63,7 @@ from kvcore.wire.health import Alive
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 from kvcore.wire.records import decode_value
-lazy from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
-lazy from kvcore.client._lock_state import LockState
-lazy from kvcore.client._locks import AsyncLock, Lock
-lazy from kvcore.client._mirror_follower import MAX_AGE_S, MirrorOptions
-lazy from kvcore.client._mirrors import AsyncMirror, Mirror
-lazy from kvcore.client._near_cache import NearCache, NearCacheStats
-lazy from kvcore.client._watch import OnRetry, Watch
+lazy from kvcore.client._transaction_types import AsyncTransact, Transact
 
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15

@@ -1,11 +1,11 @@
 """`Lock` and `AsyncLock`: the threads and tasks that run a `LockState`."""
 
-import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self
+lazy import asyncio
 
 from kvcore.client._batch_operations import Check
 from kvcore.client._lock_state import LockState
@@ -119,7 +119,7 @@ class Lock(_BaseLock[threading.Event]):
                 thread.join()
 
 
-class AsyncLock(_BaseLock[asyncio.Event]):
+class AsyncLock(_BaseLock["asyncio.Event"]):
     """A lock from `AsyncClient.lock`. The `asyncio.Event` `lost` is set when the holder must stop its work."""
 
     def __init__(self, state: LockState, run_steps: Callable[[Steps[None]], Coroutine[Any, Any, None]]) -> None:

@@ -7,7 +7,6 @@ gets one attempt for each request, and sends nothing while a breaker is open.
 import logging
 import math
 from collections.abc import Callable
-from http import HTTPStatus
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -62,7 +61,7 @@ class _Breaker:
                 self._record(error.status, started_at, str(error))
             raise
 
-        status = reply.status if isinstance(reply, ReceivedResponse) else HTTPStatus.OK
+        status = reply.status if isinstance(reply, ReceivedResponse) else 200
         # Only the body tells the 404 of a proxy from a missing key. After a HEAD with that status, a GET follows.
         if isinstance(reply, ReceivedResponse) and attempt.call.method != "HEAD" and is_foreign_outage(reply):
             self._record(None, started_at, str(unexpected_response_error(reply)))
@@ -76,9 +75,9 @@ class _Breaker:
 
     def _record(self, status: int | None, started_at: float, reason: str) -> None:
         """Open or close the breaker after a request. A request that no node has responded to has no status."""
-        is_unreachable = status in (None, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
-        is_unavailable = status == HTTPStatus.SERVICE_UNAVAILABLE and self._opens_on_503
-        if not (is_unreachable or is_unavailable or status == HTTPStatus.TOO_MANY_REQUESTS):
+        is_unreachable = status in (None, 502, 504)
+        is_unavailable = status == 503 and self._opens_on_503
+        if not (is_unreachable or is_unavailable or status == 429):
             self.close()
             return
 

@@ -7,12 +7,12 @@ from typing import Final
 
 from kvcore.client._arguments import to_str
 from kvcore.client._batch_operations import Operation, Written
+from kvcore.client._near_cache import NearCache
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Steps
 from kvcore.errors import ConditionFailedError, KvcoreError, UnavailableError, ValueGoneError
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
-lazy from kvcore.client._near_cache import NearCache
 
 _INTERRUPTED: Final = UnavailableError("the call was interrupted", outcome="unknown")
 

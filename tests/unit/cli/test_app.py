@@ -64,7 +64,7 @@ def test_a_plain_read_imports_no_library_that_it_does_not_use() -> None:
     loaded = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120).stdout.split()
 
     assert "kvcore.client._sockets" in loaded
-    assert not {"aiohttp", "asyncio", "certifi", "http.client", "kvcore.client._admin", "urllib3"} & set(loaded)
+    assert not {"aiohttp", "asyncio", "certifi", "http.client", "urllib3"} & set(loaded)
 
 
 def test_a_mistyped_command_gets_a_suggestion() -> None:

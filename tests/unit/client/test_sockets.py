@@ -8,6 +8,8 @@ import select
 import socket
 import ssl
 import struct
+import subprocess
+import sys
 import threading
 import time
 from base64 import b64encode
@@ -398,3 +400,22 @@ def test_only_a_client_without_a_url_reads_the_environment(
     monkeypatch.setenv("KVCORE_URL", "redis://node")
     with pytest.raises(SettingsError, match="KVCORE_URL"):
         connect(None)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_a_client_imports_nothing_after_its_constructor(scheme):
+    """A process that is forked meanwhile would wait for the lock of that module for ever."""
+    program = f"""
+import contextlib, sys
+from kvcore.client import Client, Retries
+client = Client("{scheme}://{HOST}:2", retries=Retries(tries=1))
+before = set(sys.modules)
+for call in (
+    lambda: client.get("k"), lambda: client.lock("k"), lambda: client.admin.queue(), lambda: client.mirror("k"),
+    lambda: client.watch("k"), client.near_cache_stats, client.memoize(ttl_s=1, name="f")(lambda: 1),
+):
+    with contextlib.suppress(sys.modules["kvcore.errors"].KvcoreError):
+        call()
+print(*set(sys.modules) - before)
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=60).stdout == b"\n"
