@@ -107,7 +107,7 @@ def _build_session(settings: OtelSettings) -> Session:
     session.mount("https://", _TlsAdapter())
     session.trust_env = not is_local
     # Requests calls `auth` for every request, so each export gets the current headers.
-    session.auth = add_headers
+    session.auth = add_headers if is_local or settings.headers else None  # None lets it read .netrc
     return session
 
 
