@@ -15,6 +15,7 @@ logger = logging.getLogger(__name__)
 
 _SLOW_S: Final = 0.25
 """A statement that takes longer than this may be waiting for the locks of a frozen node."""
+_GRANT: Final = "Grant EXECUTE on pg_terminate_backend to the user of kvcore"
 _LINGER_S: Final = 5.0
 """The connection stays open for this long after the last slow statement, because opening it takes many round trips."""
 
@@ -33,8 +34,10 @@ async def end_frozen_blockers(settings: PgwireSettings, pooled: Iterable[Connect
         try:
             await _watch(await connect(settings, slow.address), settings, pooled)
         except psycopg.errors.InsufficientPrivilege as error:
-            logger.warning("cannot end the sessions of frozen nodes, so their keys would stay locked: %s", error)
-            return
+            logger.warning(
+                "cannot end the sessions of frozen nodes, so their keys would stay locked: %s. %s", error, _GRANT
+            )
+            await asyncio.sleep(60)  # keeps the log short
         except psycopg.Error:  # the slow call reports a server that fails
             await asyncio.sleep(1)  # spares a server that is at its connection limit
 
