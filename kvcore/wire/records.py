@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, Final, Never, NewType, NoExtraItems, get_origin
+from typing import Any, Final, Never, NewType, NoExtraItems, ReadOnly, get_origin
 
 import msgspec
 
@@ -209,7 +209,7 @@ def _has_extra_items(class_: Any) -> bool:
     class_ = get_origin(class_) or class_
     declared = getattr(class_, "__extra_items__", NoExtraItems)
     if declared is not NoExtraItems or getattr(class_, "__closed__", None):
-        return declared not in (NoExtraItems, Never)
+        return declared not in (NoExtraItems, Never, ReadOnly[Never])
     return any(map(_has_extra_items, getattr(class_, "__orig_bases__", ())))
 
 
