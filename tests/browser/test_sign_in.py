@@ -32,8 +32,10 @@ def sign_in(console: Console, token: str) -> None:
     console.press("Sign in")
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "kv.test"])
-def test_a_browser_signs_in_and_out(browser: Browser, node: NodeProcess, host: str) -> None:
+@pytest.mark.parametrize(
+    ("host", "pasted"), [("127.0.0.1", TOKEN), ("kv.test", f'export KVCORE_TOKEN="{TOKEN}"')], ids=["plain", "a line"]
+)
+def test_a_browser_signs_in_and_out(browser: Browser, node: NodeProcess, host: str, pasted: str) -> None:
     """The address survives, a reload does not ask again, and the token is in no cookie, which other ports would get."""
     url, errors = f"http://{host}:{node.port}", []
     with browser.new_context() as context:
@@ -43,7 +45,7 @@ def test_a_browser_signs_in_and_out(browser: Browser, node: NodeProcess, host: s
         console.open(f"keys?new={host}")
         sign_in(console, "wrong")
         expect(console.alert).to_contain_text("not valid")
-        sign_in(console, TOKEN)
+        sign_in(console, pasted)
         console.enter_value("1")
         console.save()
         console.page.reload()
