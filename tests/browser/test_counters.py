@@ -54,6 +54,25 @@ def test_a_counter_is_saved_anyway(console: Console, client: Client, counter: st
     console.expect_value("4")
 
 
+def test_an_undo_restores_a_counter_anyway(console, client, counter):
+    """It has gone on counting since the save, so the console first says so, and then asks."""
+    console.enter_value("0")
+    client.increment(counter)
+    expect(console.notice).to_contain_text("Somebody else")
+    console.press("Save")
+    console.press("Save anyway")
+    expect(console.result).to_contain_text("Saved")
+
+    client.increment(counter)
+    console.press("Undo")
+    console.press("Restore anyway")
+    client.increment(counter)
+    assert get_text(client, counter) == "2"
+    console.confirm("Restore")
+    expect(console.result).to_have_text("Restored 1 key.")
+    assert get_text(client, counter) == "3"
+
+
 @pytest.mark.parametrize("has_feed", [True, False], ids=["live", "no feed"])
 def test_a_counter_is_deleted_anyway(console: Console, client: Client, counter: str, has_feed: bool) -> None:
     """The editor closes, although it has followed the counter meanwhile."""

@@ -23,6 +23,7 @@ import { showOwnChanges } from "./tree.js";
  * @property {Entry} entry what the key had before
  * @property {import("./ownchanges.js").Content} [replacement] what the key has got instead; missing for a deletion
  * @property {string} [movedFrom] the key that a rename has taken the replacement from
+ * @property {boolean} [ignoresChanges] the user wants the entry back, whatever the key has now
  */
 /** @typedef {string | Removal} Deleted a string is the id of a deletion by prefix */
 
@@ -56,6 +57,8 @@ export async function undo(deleted) {
   const overlapping = new Set();
   /** The skipped entries that only this page has. @type {Entry[]} */
   const unsaved = [];
+  /** The same, if only a later write is in their way. @type {Removal[]} */
+  const overwritten = [];
   let isNeedless = true;
 
   const restoreAll = async (/** @type {(text: string) => void} */ showProgress) => {
@@ -68,6 +71,7 @@ export async function undo(deleted) {
         restoredBefore += page.already_restored;
         skipped += page.skipped;
         if (page.skipped > 0 && typeof rest[0] !== "string") unsaved.push(rest[0].entry);
+        if (typeof rest[0] !== "string" && rest[0].movedFrom === undefined && page.skipped_keys[0]?.reason === "changed") overwritten.push(rest[0]);
         for (const { key, reason, detail, covered_by: laterId } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
           lines.push(`${formatKey(key)}: ${laterId ? "A later deletion covers it." : formatSentence(detail) || REASONS[reason]}`);
         for (const { covered_by: laterId } of page.skipped_keys) if (laterId) overlapping.add(laterId).add(rest[0]);
@@ -88,6 +92,7 @@ export async function undo(deleted) {
     skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
     lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
     overlapping.size > 0 ? button("Undo the later deletion too", () => void undoNewestFirst([...overlapping])) : null,
+    overwritten.length > 0 ? button("Restore anyway", () => void undoAnyway(overwritten), { class: "danger" }) : null,
     unsaved.length > 0 ? button(`Download ${formatCount(unsaved.length, "old value")}`, downloadAll) : null,
   ];
   const isInList = !byId("view-deletions").hidden;
@@ -112,6 +117,12 @@ async function undoNewestFirst(ids) {
   if (await confirmAction("Restore", text)) await undo(ids.sort().reverse());
 }
 
+/** @param {Removal[]} removals */
+async function undoAnyway(removals) {
+  const text = `The current value of ${formatCount(removals.length, "key")} will be lost.`;
+  if (await confirmAction("Restore", text)) await undo(removals.map(({ entry }) => ({ entry, ignoresChanges: true })));
+}
+
 /** Go to the tree. Resolves after the view has changed, because that change removes all messages. */
 function showTreeView() {
   const { hash } = byId("back");
@@ -126,7 +137,7 @@ function showTreeView() {
  * @param {Removal} removal
  * @returns {Promise<UndoPage | null>} null: the key still has the entry, because the change has never reached the node
  */
-async function writeBack({ entry, replacement, movedFrom }) {
+async function writeBack({ entry, replacement, movedFrom, ignoresChanges }) {
   const nothing = { restored: 0, already_restored: 0, skipped: 0, skipped_keys: [] };
   const skip = (/** @type {string} */ reason, detail = "") => ({ ...nothing, skipped: 1, skipped_keys: [{ key: entry.key, reason, detail }] });
   if (hasPassed(entry.expires_at)) return skip("expired");
@@ -136,13 +147,13 @@ async function writeBack({ entry, replacement, movedFrom }) {
     if (present?.version === entry.version) return null;
     return hasContent(present, entry) ? { ...nothing, already_restored: 1 } : skip("changed", detail);
   };
-  const present = replacement ? await readPresent() : null;
-  if (present !== null && (present.version === entry.version || !hasContent(present, replacement)))
+  const present = replacement || ignoresChanges ? await readPresent() : null;
+  if (present !== null && !ignoresChanges && (present.version === entry.version || !hasContent(present, replacement)))
     return leave(present, "it has changed again");
 
   const movesBack = present !== null && movedFrom !== undefined;
   try {
-    const condition = present === null ? { isNew: true } : { version: present.version };
+    const condition = present === null ? { isNew: true } : ignoresChanges ? { exists: true } : { version: present.version };
     const version = await (movesBack ? undoRename(entry, present, movedFrom) : writeEntry(entry, condition));
     // After a lost response, `writeEntry` takes a key that already has the content for a success.
     if (version === entry.version) return null;
