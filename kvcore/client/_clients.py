@@ -516,9 +516,9 @@ class Client(_BaseClient[Connections]):
         """Return a decorator that caches the results of a function for `ttl_s` seconds, for all processes.
 
         Results are stored as JSON, and read back as the return type in the function's annotation. A result that would
-        come back changed is returned without being cached, and a warning is logged. The only conversion is that an
-        `int` becomes a `float` where `float` is declared, also on the first call. A process that cannot resolve the
-        annotation caches only plain JSON. Exceptions are not cached.
+        come back changed is returned without being cached, and a warning is logged. There are two conversions, also on
+        the first call: an `int` becomes a `float` where that is declared, and a `frozendict` becomes a `dict` unless
+        it is declared. A process that cannot resolve the annotation caches only plain JSON. Exceptions are not cached.
 
         Concurrent callers in a process share one run of the function. A run that overlaps an invalidation is not
         cached. `Memoized` has the methods that invalidate.

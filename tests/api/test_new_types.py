@@ -1,4 +1,4 @@
-"""The types of Python 3.15 as values: `frozendict`, and a `TypedDict` with `extra_items`."""
+"""The types of Python 3.15 as values: `frozendict`, `sentinel`, and a `TypedDict` with `extra_items`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -115,3 +115,15 @@ def test_a_frozendict_is_cached_and_each_call_gets_the_declared_type(kv, key):
         return frozendict(n=next(numbers))
 
     assert [(type(result), result) for result in (load(), load())] == [(dict, {"n": 0})] * 2
+
+
+ALL, NONE = sentinel("ALL"), sentinel("NONE")
+
+
+def test_a_global_sentinel_can_be_an_argument(kv, key):
+    numbers = count()
+    find = kv.memoize(ttl_s=300, name=key.replace("/", "-"))(lambda limit=ALL: next(numbers))
+
+    assert [find(), find(ALL), find(NONE), find("ALL")] == [0, 0, 1, 2]
+    with pytest.raises(TypeError, match="cannot be part of a key"):
+        find(sentinel("ALL"))
