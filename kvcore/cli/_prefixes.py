@@ -21,6 +21,7 @@ from kvcore.errors import (
     KvcoreError,
     NotInHistoryError,
     RequestError,
+    UnreadableValueError,
 )
 from kvcore.system.environment import LOCAL_URL
 lazy from kvcore.client import Ack, Client, DeletedCount
@@ -129,6 +130,8 @@ def delete_prefix(
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")
         if isinstance(error, HistoryFullError):
             raise error.with_advice("add --no-undo") from None
+        if isinstance(error, UnreadableValueError):
+            raise error.with_message(str(error).replace("send it with undo=false", "add --no-undo")) from None
         raise
 
     result = _recount(client, result)

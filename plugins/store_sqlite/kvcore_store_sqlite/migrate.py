@@ -10,7 +10,7 @@ import apsw
 from kvcore.plugin import IdentityTracker
 from kvcore_store_sqlite.database import DatabaseFile, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
-from kvcore_store_sqlite.locking import InUseError, open_locked, path_error
+from kvcore_store_sqlite.locking import InUseError, check_access, open_locked, path_error
 from kvcore_store_sqlite.schema import read_identity, schema_version
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations
@@ -61,6 +61,10 @@ async def accept(settings: SqliteSettings, tracker: IdentityTracker) -> str:
         SettingsError: there is no database that this version can use.
     """
     path = Path(os.path.realpath(settings.path))  # noqa: ASYNC240 - a command, in which nothing else runs
+    check_access(path)
+    if not path.exists():  # noqa: ASYNC240 - as above
+        raise path_error(path, "there is no such file: run the command in the node's folder, or with its settings")
+
     with _read_only(path) as connection:
         schema_version(path, connection)
         tracker.observe(read_identity(connection))

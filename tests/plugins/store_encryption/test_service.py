@@ -120,6 +120,17 @@ def test_an_erasure_reaches_the_encrypted_saved_results_of_a_database(database: 
         assert list(client.keys()) == []
 
 
+@pytest.mark.slow
+def test_kvctl_names_its_own_option_if_a_deletion_cannot_keep_a_value(tmp_path):
+    settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
+    for key, keys in (("old", OLD), ("new", f"{NEW} {OLD}")):
+        with running_node(settings | {KEYS: keys}) as node, Client(node.url) as client:
+            client.put(key, 1)
+
+    with running_node(settings | {KEYS: NEW}) as node:
+        assert kvctl("delete", "--prefix", "old", "--yes", "--url", node.url).stderr.endswith("add --no-undo\n")
+
+
 @pytest.mark.parametrize("keys", [f"{NEW} plaintext", f"plaintext {NEW}"], ids=["other", "none"])
 def test_a_lost_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, keys: str) -> None:
     """Only requests that need such a value fail. All is back with the right key, also what was written meanwhile."""

@@ -281,3 +281,11 @@ async def test_a_folder_without_access_is_named(tmp_path: Path, mode: int, comma
     assert done.returncode == 1
     assert "lacks permissions" in output or "correct the permissions" in output
     assert "Traceback" not in output
+
+
+def test_accept_says_that_the_database_is_missing(path):
+    result = kvctl("store", "accept", "--yes", "--set", f"store.sqlite.path={path}")
+
+    assert result.exit_code == 1
+    assert "there is no such file" in result.stderr
+    assert not path.exists()
