@@ -5,6 +5,7 @@ import itertools
 import logging
 import random
 import secrets
+import time
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -297,6 +298,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         return await self.session.counter.stats()
 
     async def write_stats(self, *, ignore_silent: bool = False) -> QueueStats:
+        if not ignore_silent:
+            self._silent.record_request(time.monotonic())
         return await self.session.counter.write_stats(ignore_silent=ignore_silent)
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
