@@ -145,9 +145,11 @@ class Draft:
             version = record.versions[key]
             places = self._ready if key in self._ready else self._unread
             if earlier := places.get(key):
-                # The clocks of a distributed database can put two records in the wrong order.
-                if version < earlier.version:
+                # The clocks of a distributed database can put two records in the wrong order. But a lower version can
+                # also be an import after the purge of a tombstone, so an entry that has been read is read again.
+                if version < earlier.version and places is self._unread:
                     continue
+                version = max(version, earlier.version)
                 del places[key]
                 self._ready_bytes -= earlier.page_bytes
                 self._repeats[key] += 1
