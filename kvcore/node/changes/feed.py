@@ -232,7 +232,7 @@ class Feed:
         for group in groups:
             for watcher in group.watchers:
                 if watcher.deadline_at <= late_at or self.is_draining:
-                    watcher.resolve(Page((), group.position, more=True, missed_key=watcher.missed_key))
+                    watcher.resolve(Page((), group.position, more=True, missed_keys=watcher.missed_keys))
 
     async def _find_log_end(self, watermarks: HighWatermarks, watchers: Sequence[Watcher]) -> Position | None:
         """Return the position at the high watermarks. Return None if that takes a read, and no watcher can be there."""

@@ -13,6 +13,8 @@ from kvcore.node.changes.log import Position
 
 _SEARCH_S: Final = 0.5
 """How long a watcher's call may go on beyond its wait, while the log has more, but nothing for that watcher."""
+MAX_MISSED_KEYS: Final = 32
+"""The size of the sample in a cursor: see `starvation`."""
 _FEW_PREFIXES: Final = 4
 """The watchers of up to so many prefixes never share a full page. See `Group.split`."""
 
@@ -25,7 +27,7 @@ class Page(msgspec.Struct, frozen=True):
     Attributes:
         time_ms: Unless there are `more`, the copy has all writes that were acknowledged before this time. It can be 0.
         log_end: The `Position.progress` at the end of the log.
-        missed_key: One of the keys that are left out because they have changed again.
+        missed_keys: A sample of the keys that are left out because they have changed again.
         encoded: The changes in each format that was sent, so that the work for each further watcher does not depend on
             the number of changes.
     """
@@ -35,7 +37,7 @@ class Page(msgspec.Struct, frozen=True):
     more: bool
     time_ms: int = 0
     log_end: int = 0
-    missed_key: str | None = None
+    missed_keys: tuple[str, ...] = ()
     encoded: dict[Hashable, Sequence[tuple[str, bytes]]] = {}
 
 
@@ -43,7 +45,7 @@ class Watcher(msgspec.Struct, eq=False):
     """A waiting call of `Feed.read`. Its position also advances past changes that do not match its prefix.
 
     Attributes:
-        missed_key: A key that it has missed during this call.
+        missed_keys: A sample of the keys that it has missed during this call.
         lane: Watchers share a page only within a lane. See `Group.split`.
         needs_long_page: A short page was not enough.
         is_being_served: Its long page is being read.
@@ -55,7 +57,7 @@ class Watcher(msgspec.Struct, eq=False):
     values: bool
     deadline_at: float
     result: asyncio.Future[Page | Exception] | None
-    missed_key: str | None = None
+    missed_keys: tuple[str, ...] = ()
     lane: int = 0
     needs_long_page: bool = False
     is_being_served: bool = False
@@ -128,22 +130,23 @@ def deliver(watchers: Sequence[Watcher], shared: SharedPage, stored: StoredBackl
     missed_keys = _group_by_prefix(shared.missed_keys, str, prefixes)
     due_at = asyncio.get_running_loop().time() - (_SEARCH_S if more else 0)
 
-    due: dict[tuple[str, str | None], list[Watcher]] = {}
+    due: dict[tuple[str, tuple[str, ...]], list[Watcher]] = {}
     for watcher in watchers:
         watcher.position = shared.position
         if watcher.prefix in missed_keys:
-            watcher.missed_key = missed_keys[watcher.prefix][0]
+            watcher.missed_keys = tuple(missed_keys[watcher.prefix][:MAX_MISSED_KEYS])
         if watcher.prefix in changes or watcher.deadline_at <= due_at or not watcher.limit or wake_all:
-            due.setdefault((watcher.prefix, watcher.missed_key), []).append(watcher)
+            due.setdefault((watcher.prefix, watcher.missed_keys), []).append(watcher)
 
     # The watchers of a page run one after the other. So the part of a page that does not fit into the memory budget is
     # freed before the next page is encoded.
     log_end = sum(shared.watermarks.numbers)
-    for (prefix, missed_key), sharers in due.items():
+    for (prefix, sample), sharers in due.items():
         own_changes = changes.get(prefix, ())
-        is_missing = missed_key is not None and all(change.key != missed_key for change in own_changes)
+        arrived = {change.key for change in own_changes} if sample else ()
+        missing = tuple(key for key in sample if key not in arrived)
         time_ms = shared.time_ms if stored is None else stored.get_time_ms(prefix)
-        page = Page(own_changes, shared.position, more, time_ms, log_end, missed_key if is_missing else None)
+        page = Page(own_changes, shared.position, more, time_ms, log_end, missing)
         for watcher in sharers:
             watcher.resolve(page)
 

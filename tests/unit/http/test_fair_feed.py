@@ -9,7 +9,7 @@ import pytest
 from kvcore.errors import CursorExpiredError, UnavailableError
 from kvcore.node.changes.log import Position
 from kvcore.node.changes.starvation import Miss, track_miss
-from kvcore.node.changes.watchers import Page
+from kvcore.node.changes.watchers import MAX_MISSED_KEYS, Page
 from tests.support.fakes import loop_ms
 from tests.support.virtual_node import VirtualNode
 from tests.unit.http.test_change_moments import repeating
@@ -121,14 +121,14 @@ async def test_one_busy_key_is_noticed_among_keys_that_arrive(node, client):
             await asyncio.sleep(1)
 
 
-async def test_the_most_frequent_key_stands_for_all_that_were_missed(node, client):
+async def test_the_sample_of_missed_keys_begins_with_the_most_frequent(node, client):
     """Keys that have changed only twice will probably arrive."""
     position = Position.parse((await client.changes()).cursor)
     await node.write(name_keys("first/", 10))
     for _ in range(2):
         await node.write(name_keys("", 500) | {"busy": 1})
     await node.write({"busy": 1})
-    assert (await node.node.feed.read(position, "", limit=10)).missed_key == "busy"
+    assert (await node.node.feed.read(position, "", limit=10)).missed_keys[0] == "busy"
 
 
 async def test_a_watcher_that_misses_other_keys_each_time_gets_no_error(node, client):
@@ -258,7 +258,7 @@ def test_small_gains_add_up(speed, catches_up):
     for second in itertools.count(1):
         log_end = 600_000 + 1000 * second
         read = min(log_end, int(1000 * speed * second))
-        page = Page((), Position((read,), 0), more=read < log_end, log_end=log_end, missed_key="busy")
+        page = Page((), Position((read,), 0), more=read < log_end, log_end=log_end, missed_keys=("busy",))
         miss = track_miss(miss, page, 1000 * second)
         if miss is None or miss.is_starving:
             break
@@ -293,7 +293,7 @@ async def test_the_time_of_a_page_is_before_the_writes_that_may_be_queued(node, 
 
 async def test_a_node_of_the_previous_release_takes_a_miss_for_an_expired_cursor(node, client):
     """It must not refuse the cursor as invalid, because a program would not start again after that."""
-    cursor = Miss(1, 2, loop_ms()).add_to((await client.changes()).cursor)
+    cursor = Miss(frozenset(range(MAX_MISSED_KEYS)), 2, loop_ms()).add_to((await client.changes()).cursor)
     with pytest.raises(CursorExpiredError):
         await node.node.feed.read(Position.parse(cursor), "")
 
