@@ -133,5 +133,5 @@ def test_a_key_above_a_lowered_limit_does_not_stop_an_export(tmp_path: Path) -> 
         result = kvctl("export", "--url", node.url)
 
     assert [json.loads(line)["key"] for line in result.stdout.splitlines()] == ["a", "n", "ü"]
-    assert re.findall(r"not exported: '(.).*limits.max_key_bytes", result.stderr) == ["m", "é"]
+    assert re.findall(r"left out: '(.).*limits.max_key_bytes", result.stderr) == ["m", "é"]
     assert result.exit_code == 1
