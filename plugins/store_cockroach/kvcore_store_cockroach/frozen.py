@@ -15,6 +15,8 @@ logger = logging.getLogger(__name__)
 
 _SLOW_S: Final = 0.25
 """A statement that takes longer than this may be waiting for the locks of a frozen node."""
+_TIMES_EACH_STATEMENT: Final = "CockroachDB"
+"""This server starts its idle timeout after each statement, and not at a Sync (`execStmt` in its source)."""
 _GRANT: Final = "Grant EXECUTE on pg_terminate_backend to the user of kvcore"
 _LINGER_S: Final = 5.0
 """The connection stays open for this long after the last slow statement, because opening it takes many round trips."""
@@ -59,7 +61,7 @@ async def _watch(connection: Connection, settings: PgwireSettings, pooled: Itera
 
 
 def _find_slow(pooled: Iterable[Connection]) -> Connection | None:
-    """Return a connection whose statement is slow. CockroachDB ends the sessions of frozen nodes itself."""
+    """Return a connection whose statement is slow, on a server that cannot end a frozen session itself."""
     slow_before = time.monotonic() - _SLOW_S
     slow = (connection for connection in pooled if connection.is_busy and connection.waiting_since < slow_before)
-    return next((connection for connection in slow if connection.server.kind == "PostgreSQL"), None)
+    return next((connection for connection in slow if connection.server.kind != _TIMES_EACH_STATEMENT), None)
