@@ -137,6 +137,30 @@ def test_a_token_that_cannot_be_checked_is_not_used(
 
 
 @pytest.mark.slow
+def test_a_late_response_does_not_make_a_revoked_token_valid_again(open_console, api, name):
+    console = open_console(str(api.base_url).rstrip("/"), "deletions", polls_fast=True)
+    console.enter_token(create_token(api, name))
+    expect(console.page.get_by_role("banner")).to_contain_text(name)
+
+    routes = []
+    console.page.route("**/whoami", lambda route: routes.append(route))
+
+    def wait_for_requests(count):
+        while len(routes) < count:
+            console.page.wait_for_timeout(10)  # lets Playwright call the handler
+
+    wait_for_requests(1)
+    response = routes[0].fetch()
+    revoke(api, name)
+    expect(console.page.get_by_role("banner")).to_contain_text("revoked")
+    console.page.route(lambda url: "/whoami" not in url, lambda _: None)  # no further refusal hides the fault
+    console.page.wait_for_timeout(500)  # nor does one that is on its way
+    routes[0].fulfill(response=response)
+    wait_for_requests(2)  # the console has handled the first
+    assert "revoked" in console.page.get_by_role("banner").inner_text()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expiry", "revocation"])
 def test_a_token_that_has_ended_is_not_shown_as_valid(
     open_console: ConsoleFactory, api: httpx.Client, name: str, end: str

@@ -25,6 +25,7 @@ let caller = UNKNOWN;
 let owner = UNKNOWN;
 /** The node refuses the token. `caller` then stays, so that the user can still save an edit with a renewed token. */
 let isRefused = false;
+let refusals = 0;
 /** @type {Promise<void> | null} */
 let loading = null;
 
@@ -36,6 +37,7 @@ export function startCaller() {
   });
   document.addEventListener("tokenrefused", () => {
     isRefused = true;
+    refusals += 1;
     showCaller();
   });
   startPolling(async () => {
@@ -78,11 +80,12 @@ export function ownsPage(next) {
 }
 
 async function readCaller() {
-  const token = currentToken();
+  const [token, earlierRefusals] = [currentToken(), refusals];
   const latest = await identify(token).catch(() => UNKNOWN);
   if (token !== currentToken()) return;
 
-  if (latest !== UNKNOWN) isRefused = latest === null;
+  // A refusal of another request in the meantime may be newer than this response.
+  if (latest !== UNKNOWN) isRefused = latest === null || (isRefused && refusals > earlierRefusals);
   if (latest !== null && latest !== UNKNOWN) caller = latest;
   else if (isRefused && caller === UNKNOWN) caller = NOBODY;
   if (caller === UNKNOWN) loading = null;
