@@ -1,3 +1,4 @@
+import { setImmediate } from "node:timers/promises";
 import { Client, CursorExpiredError, RequestError, UnavailableError } from "kvcore";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { client, newKey, refuse, startProxy, STORED, url } from "./support.js";
@@ -53,7 +54,7 @@ test("it opens with a snapshot, and reports joins, changes and leaves, but no re
 test("it shows no part of a transaction, and judges expiry only by the time of a page", async () => {
   const key = newKey();
   await client.putMany([[`${key}a`, 0], [`${key}b`, 0]], { ttlSeconds: 600, ...STORED });
-  let time: string | undefined;
+  let time: string | undefined = undefined;
   const fetchOneChange = async (target: string | URL | Request, init?: RequestInit) => {
     const page = (await (await fetch(`${target}&limit=1`, init)).json()) as { time: string };
     return Response.json({ ...page, time: time ?? page.time });
@@ -63,7 +64,7 @@ test("it shows no part of a transaction, and judges expiry only by the time of a
   const totals = new Set<number>();
   for (let step = 1; step <= 10; step++) {
     await client.transaction([{ op: "increment", key: `${key}a`, by: -1 }, { op: "increment", key: `${key}b`, by: 1 }]);
-    while (mirror.get(`${key}a`) !== -step) await new Promise(setImmediate);
+    while (mirror.get(`${key}a`) !== -step) await setImmediate();
     totals.add([...mirror.values()].reduce((a, b) => a + b));
   }
   expect([...totals]).toEqual([0]);
