@@ -1414,7 +1414,9 @@ def test_each_broken_backend_fails_the_tests_about_its_promise(
 @pytest.mark.slow
 def test_correct_backends_pass(pytester: pytest.Pytester) -> None:
     """The suites need no pytest configuration and no optional fixture."""
-    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults, _HasTheLowestLimits], "-W", "error")
+    # Hypothesis keeps the outer pytest from rewriting it, and the inner pytest warns of that.
+    filters = "-W", "error", "-W", "ignore:Module already imported so cannot be rewritten; hypothesis"
+    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults, _HasTheLowestLimits], *filters)
     assert set(results.parseoutcomes()) == {"passed", "skipped"}
 
 
