@@ -36,7 +36,7 @@ class HttpHistoryApi:
 
     async def merge(self, key: str, value: bytes, idempotency_key: bytes) -> str:
         body = b'{"data":{"key":"%s","merge":%s}}' % (key.encode(), value)
-        return (await self._send("PATCH", "/kv", body, Idempotency_Key=idempotency_key.decode())).version
+        return (await self._send("PATCH", "/kv", body, Idempotency_Key=idempotency_key.hex())).version
 
     async def versions(self, key: str) -> Sequence[tuple[str, bytes | None]]:
         versions = [item["version"] for item in (await self._send("GET", f"/history?key={key}")).document["data"]]
