@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from kvcore.cli._connection import Connection, connected, format_error
+from kvcore.cli._connection import Connection, connected, format_error, slow_retries
 from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import (
     AsJson,
@@ -88,7 +88,10 @@ def purge(connection: Connection, as_json: AsJson = False) -> None:
     Nodes also do this every second. A deleted or expired key leaves a tombstone, which is kept for up to
     store.retention_s. The token needs the scope admin.
     """
-    with connection.open() as client, progress_bar("values and tombstones removed") as update_progress:
+    with (
+        connection.open(retries=slow_retries()) as client,
+        progress_bar("values and tombstones removed") as update_progress,
+    ):
         removed = client.admin.purge(update_progress)
     show({"removed": removed}, f"removed {removed}", as_json=as_json)
 
@@ -129,7 +132,7 @@ def clear_cache(connection: Connection, yes: Yes = False, as_json: AsJson = Fals
     they are stored. The token needs the scope admin.
     """
     confirm(f"Clear the cache of {connection.url}? Reads will go to the store until it is full again.", yes=yes)
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         client.admin.clear_cache()
     show({"detail": "cleared"}, "cleared", as_json=as_json)
 
@@ -187,7 +190,7 @@ def list_dead_letters(
     as_json: AsJson = False,
 ) -> None:
     """List the dead letters with the reasons, the oldest first. The token needs the scope admin."""
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         letters = client.admin.dead_letters(limit)
 
     rows = [("ID", "KEY", "OP", "BYTES", "VERSION", "REASON")]
@@ -214,7 +217,7 @@ def show_dead_letter(
     as_json: AsJson = False,
 ) -> None:
     """Show a dead letter with its value. If it does not exist, the exit code is 3."""
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         letter = client.admin.dead_letter(id)
     if letter is None:
         print_message(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
@@ -252,7 +255,7 @@ def replay(
     """
     _require_ids_or_all(ids, select_all=select_all)
     report = _ReplayReport()
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         try:
             count = _settle(client, partial(report.replay, client, force=force), "replayed", ids) - report.duplicates
         except BaseException:  # also Ctrl-C; raised again, after the results that a second run would not find
@@ -343,7 +346,7 @@ def discard(
     description = "ALL dead letters" if select_all else f"{len(ids or ())} dead letters"
     confirm(f"Delete {description} at {connection.url}? Their values will be lost.", yes=yes)
 
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         count = _settle(client, client.admin.discard, "discarded", ids)
     show({"discarded": count}, f"discarded {count}", as_json=as_json)
     _exit_if_missing(ids, count)

@@ -185,6 +185,11 @@ def long_retries() -> Retries:
     return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 
+def slow_retries() -> Retries:
+    """Return the retry policy for slow administration: outlast NGINX's wait for a node that hangs, and try another."""
+    return Retries(deadline_s=120.0)
+
+
 def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:
     """Return the message of an error with advice. `unknown_outcome_hint` is for a write that may have been applied."""
     # The client's message for a 401 names its own argument, which kvctl does not have.

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from kvcore.cli._connection import Connection, connected
+from kvcore.cli._connection import Connection, connected, slow_retries
 from kvcore.cli._options import (
     IdempotencyKey,
     IfMatch,
@@ -173,7 +173,7 @@ def erase_history(
     if (key is None) == (prefix is None):
         raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
 
-    with connection.open() as client:
+    with connection.open(retries=slow_retries()) as client:
         if prefix is None:
             confirm(f"Erase the history of {key!r} at {connection.url}? You cannot undo this.", yes=yes)
         else:

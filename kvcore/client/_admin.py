@@ -33,8 +33,8 @@ from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, check_name_is
 
 _PROBE_TIMEOUT_S: Final = 5.0
 """How long a node waits for its probe to return."""
-_SLOW_OPERATION_TIMEOUT_S: Final = 30.0
-"""The extra time that a node gets to respond to a request below /admin."""
+_SLOW_OPERATION_TIMEOUT_S: Final = 60.0
+"""The extra time for a request below /admin. Our NGINX waits that long, and avoids a node only if it gives up first."""
 
 
 class EntryToRestore(msgspec.Struct, frozen=True):
@@ -184,9 +184,8 @@ class AdminOperations:
                 return None
             return json_parser(Data[DeadLetter])(response).data
 
-        return self._retrier.run(
-            Call(method="GET", target=f"/admin/dead-letters/{quote(id, safe='', errors='replace')}", parse=parse)
-        )
+        target = f"/admin/dead-letters/{quote(id, safe='', errors='replace')}"
+        return self._retrier.run(Call(method="GET", target=target, parse=parse, wait_s=_SLOW_OPERATION_TIMEOUT_S))
 
     def replay(
         self,

@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from deploy.nginx import configuration
 from deploy.nginx.proxy import Proxy
+from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client
 from kvcore.config.settings import LimitSettings
@@ -18,7 +20,8 @@ from kvcore.http.routes import admin
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import running_proxy
 from tests.deploy.test_nginx_failover import SHORT_DEADLINES, assert_unavailable, send_request, unused_address
-from tests.support.kvctl import kvctl
+from tests.support.encrypted_nodes import new_key
+from tests.support.kvctl import KVCTL, kvctl
 from tests.support.poison_node import poison_node
 
 SLOW_REQUESTS = (
@@ -87,3 +90,25 @@ def test_a_thousand_dead_letters_are_replayed_through_nginx(tmp_path: Path) -> N
         assert httpx.get(f"{proxy.url}/kv/k0").status_code == 200
         log = [json.loads(line) for line in (proxy.folder / "access.log").read_text().splitlines()]
         assert {line["upstream_status"] for line in log if line["path"] == "/admin"} == {"200"}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_slow_commands_finish_beside_a_node_that_hangs():
+    """Each has its own NGINX, which tries that node first."""
+    commands = {
+        b"/admin/purge": ["purge"],
+        b"/admin/cache/clear": ["cache", "clear", "--yes"],
+        b"/admin/history": ["erase-history", "a", "--yes"],
+        b"/admin/encryption/rewrite": ["encryption", "rewrite"],
+    }
+
+    def run(path):
+        with FakeNode(hangs=True) as hung, running_proxy(hung.address, node.url.removeprefix("http://")) as proxy:
+            command = [*KVCTL, *commands[path], "--url", proxy.url]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            assert any(path in request.line for request in hung.requests)
+        return done.returncode and done.stderr
+
+    with running_node({"plugins.store_encryption.keys": new_key()}) as node, ThreadPoolExecutor(len(commands)) as pool:
+        assert list(pool.map(run, commands)) == [0] * len(commands)

@@ -22,7 +22,7 @@ from kvcore.plugin import (
 )
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest
 from kvcore_store_encryption.settings import WRAPPER_NAME
-lazy from kvcore.client import Client
+lazy from kvcore.client import Client, Retries
 
 _OFF: Final = "off"
 _MAX_PASSES: Final = 5
@@ -83,7 +83,7 @@ def rewrite(connection: Connection, as_json: AsJson = False) -> None:
     """
     rewritten = 0
     last_pass = _Pass()
-    with connection.open() as client:
+    with connection.open(retries=Retries(deadline_s=120.0)) as client:  # outlasts NGINX's wait for a node that hangs
         key_id = _find_common_key(client)
 
         # Repeat until a pass finds no old value. That last pass verifies the work of the earlier passes.
