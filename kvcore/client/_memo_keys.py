@@ -129,8 +129,10 @@ def _describe_definition(value: Any) -> object:
         return ["logger", value.name]
     if inspect.isclass(value):
         return ["class", _describe_class(value)]
-    if isinstance(value, sentinel) and getattr(sys.modules.get(value.__module__), value.__name__, None) is value:
-        return ["sentinel", _get_import_name(value.__module__), value.__name__]
+    if isinstance(value, sentinel):
+        module_name, name = value.__module__, value.__name__
+        if getattr(sys.modules.get(module_name), name, None) is value:
+            return ["sentinel", _get_import_name(module_name), name]
 
     kind = "a function" if inspect.isroutine(value) else f"an object of the class {type(value).__name__}"
     raise TypeError(f"{kind} cannot be part of a key")
