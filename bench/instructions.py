@@ -57,7 +57,9 @@ def _put(key: str, query: str = "", status: int = 200) -> Request:
 
 
 def _conditional_put(key: str, version: str) -> Request:
-    return _put(key).with_header("If-Match", f'"{version}"').with_header("Idempotency-Key", str(uuid.uuid4()))
+    """Write an object, because the next case merges into it."""
+    put = request("PUT", "/kv", f'{{"data":{{"key":"{key}","value":{{"text":{make_value()}}}}}}}')
+    return put.with_header("If-Match", f'"{version}"').with_header("Idempotency-Key", str(uuid.uuid4()))
 
 
 def _patch(key: str, _: str) -> Request:
