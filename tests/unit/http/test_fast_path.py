@@ -285,6 +285,13 @@ SCRIPTS = st.builds(
 VOLATILE_PARTS = re.compile(rb"[0-9a-f]{24,48}|\b[0-9a-f]{8}-[0-9a-f]+|(?<=\ndate: )[^\r]+")
 
 
+async def deliver(protocol, data):
+    """Wait for input that the node postpones, because a real transport would not let the next part overtake it."""
+    protocol.data_received(data)
+    while protocol.flow._is_held:
+        await asyncio.sleep(0)
+
+
 async def run_scripts(
     scripts: list[Script], settings: dict[str, str], *, store_fails: bool, fast_path: bool, in_process: bool = False
 ) -> list[Any]:
@@ -306,7 +313,7 @@ async def run_scripts(
             payload = b"".join(script.requests).replace(CONNECTION_PLACEHOLDER.encode(), b"~%d~" % number)
             size = min(len(payload) // script.parts + 1, 100_000)
             for start in range(0, len(payload), size):
-                protocol.data_received(payload[start : start + size])
+                await deliver(protocol, payload[start : start + size])
                 if script.parts % 3 == 0:
                     protocol.check(server.harness.clock.now_s)  # gives an incomplete upload to the handlers
             if script.end == "eof":
