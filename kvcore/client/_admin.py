@@ -34,7 +34,8 @@ from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, check_name_is
 _PROBE_TIMEOUT_S: Final = 5.0
 """How long a node waits for its probe to return."""
 _SLOW_OPERATION_TIMEOUT_S: Final = 60.0
-"""The extra time for a request below /admin. Our NGINX waits that long, and avoids a node only if it gives up first."""
+"""The extra time for a request below /admin. An attempt must outlast the timeout of our NGINX, because NGINX counts no
+failure of a node that hangs if the client leaves first."""
 
 
 class EntryToRestore(msgspec.Struct, frozen=True):
