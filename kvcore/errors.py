@@ -294,6 +294,9 @@ class UnavailableError(KvcoreError):
     An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency
     key, or read the key first.
 
+    With `is_failover`, the node only waits until the other servers have taken over from a lost one. That usually takes
+    some seconds, so keep trying.
+
     In a client, `status` is the HTTP status with which kvcore or a proxy has reported the error, or None if neither
     has responded.
     """
@@ -301,8 +304,16 @@ class UnavailableError(KvcoreError):
     default_outcome: ClassVar[FailureOutcome] = "unknown"
     status: int | None = None
 
-    def __init__(self, message: str, *, outcome: FailureOutcome | None = None, retry_after_s: float = 1.0) -> None:
+    def __init__(
+        self,
+        message: str,
+        *,
+        outcome: FailureOutcome | None = None,
+        retry_after_s: float = 1.0,
+        is_failover: bool = False,
+    ) -> None:
         super().__init__(message)
+        self.is_failover = is_failover
         self._outcome: FailureOutcome = outcome or self.default_outcome
         self.retry_after_s = retry_after_s
 

@@ -78,6 +78,8 @@ def problem_response(error: KvcoreError) -> Response:
     if isinstance(error, UnavailableError):
         detail = redact(detail)  # it may quote a driver
         headers = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
+        if error.is_failover:
+            members["failover"] = True
     elif isinstance(error, UnauthenticatedError):
         # Basic comes first, because some clients read only one challenge, and so does `auth_request` of NGINX 1.22.
         headers = _BASIC + _BEARER if isinstance(error, ProgramUnauthenticatedError) else _BEARER

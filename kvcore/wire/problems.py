@@ -312,7 +312,8 @@ _TYPES: Final = (
         "The cache, queue or store that this needs is not available. Send the request again after `Retry-After`. `outcome`"
         " is `not-applied` if the write will never happen, and `unknown` if it may have happened or may still happen."
         " In that case, repeat a conditional write, a patch or a transaction only with its `Idempotency-Key`, or read the"
-        " keys first. Everything else is safe to repeat.",
+        " keys first. Everything else is safe to repeat. With `failover: true`, the node only waits until the other servers"
+        " have taken over from a lost one, so keep trying for at least 20 seconds.",
         UnavailableError,
     ),
     ProblemType(
@@ -379,6 +380,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     status: int
     detail: str
     outcome: FailureOutcome | UnsetType = UNSET
+    failover: bool | UnsetType = UNSET
     limit_bytes: int | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     version: str | UnsetType = UNSET
@@ -408,7 +410,8 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
 
     attributes: dict[str, Any] = {}
     if issubclass(error_class, UnavailableError):
-        attributes = {"outcome": problem.outcome or "unknown", "retry_after_s": retry_after_s}
+        outcome = problem.outcome or "unknown"
+        attributes = {"outcome": outcome, "retry_after_s": retry_after_s, "is_failover": bool(problem.failover)}
     elif issubclass(error_class, ConditionFailedError):
         attributes = {"version": problem.version or version, "operations": problem.operations or ()}
     elif issubclass(error_class, KeyTooLongError | ValueTooLargeError):

@@ -170,7 +170,11 @@ class Backlog:
             return [write for write, result in pairs if result.status is ApplyStatus.REJECTED]
 
     async def wait_for_workers(self) -> None:
-        """Wait until the workers have stored all writes that were acknowledged before this call."""
+        """Wait until the workers have stored all writes that were acknowledged before this call.
+
+        A node whose cache pins needs the workers only while that cache fails over or has a gap. So unless the store is
+        down, its error has `is_failover`, and clients keep trying.
+        """
         if self._drain is None:
             return
 
@@ -178,6 +182,7 @@ class Backlog:
         if self._cache.store_probe.is_down:
             raise UnavailableError(f"the store is down, and {reason}", outcome="not-applied")
 
+        is_failover = self._pins is not None
         try:
             async with asyncio.timeout(self._wait_s):
                 await self._drain.wait()
@@ -187,10 +192,11 @@ class Backlog:
                 message += (
                     " (a worker does not reply; if it is lost, this ends once the cache has failed over, or in minutes)"
                 )
-            raise UnavailableError(f"{message}, see `kvctl status`", outcome="not-applied") from None
+            message += ", see `kvctl status`"
+            raise UnavailableError(message, outcome="not-applied", is_failover=is_failover) from None
         except UnavailableError as error:
             message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
-            raise UnavailableError(message, outcome="not-applied") from error
+            raise UnavailableError(message, outcome="not-applied", is_failover=is_failover) from error
 
     # --- in the background --------------------------------------------------------------------------------------------
 

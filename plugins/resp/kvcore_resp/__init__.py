@@ -40,9 +40,12 @@ class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         str, SHOULD_AGREE, Meta(description="The key `k` of the database `n` is stored as `<prefix>n/k`.")
     ] = "redis/"
     outage_wait_s: Annotated[
-        float,
-        Meta(ge=0, le=3600, description="Commands wait for the store until this time after an outage began. 0: never."),
-    ] = 10.0
+        Annotated[float, Meta(ge=0, le=3600)] | None,
+        Meta(
+            description="Commands wait until this time after an outage began. 0: never. The default is 10, or 20 while"
+            " the node waits for a failover of the cache."
+        ),
+    ] = None
     scripts: Annotated[
         bool, SHOULD_AGREE, Meta(description="Run Lua scripts. Turn this off if you do not trust all who may write.")
     ] = True

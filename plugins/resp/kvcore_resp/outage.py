@@ -17,6 +17,9 @@ from kvcore.plugin import (
     UnavailableError,
 )
 
+_DEFAULT_WAIT_S: Final = 10.0
+_DEFAULT_FAILOVER_WAIT_S: Final = 20.0
+"""The loss of a machine pauses transactions for up to 15 s."""
 _QUIET_S: Final = 5.0
 """An outage has ended once no call has failed for this time."""
 _MIN_DELAY_S: Final = 0.05
@@ -62,10 +65,10 @@ class Outage:
     attempt, because the store may be unavailable for only some keys.
 
     Attributes:
-        wait_s: For how long after the beginning of an outage calls are repeated.
+        wait_s: For how long after the beginning of an outage calls are repeated. With None, the error decides.
     """
 
-    def __init__(self, wait_s: float) -> None:
+    def __init__(self, wait_s: float | None) -> None:
         self.wait_s = wait_s
         self._began_at = self._last_failed_at = self._ended_at = -math.inf
 
@@ -118,12 +121,18 @@ class Outage:
             self._note_failure(now, is_retry=is_retry)
             since = min(since, self._began_at)
 
-        delay_s = min(_MIN_DELAY_S + (now - since) / 4, _MAX_DELAY_S, since + self.wait_s - _MARGIN_S - now)
+        delay_s = min(_MIN_DELAY_S + (now - since) / 4, _MAX_DELAY_S, since + self._limit_s(error) - _MARGIN_S - now)
         if error.outcome != "not-applied" or delay_s <= 0 or not _can_wait(requester):
             return False
 
         await asyncio.sleep(delay_s)
-        return clock() <= since + self.wait_s and _can_wait(requester)
+        return clock() <= since + self._limit_s(error) and _can_wait(requester)
+
+    def _limit_s(self, error: KvcoreError) -> float:
+        if self.wait_s is not None:
+            return self.wait_s
+        is_failover = isinstance(error, UnavailableError) and error.is_failover
+        return _DEFAULT_FAILOVER_WAIT_S if is_failover else _DEFAULT_WAIT_S
 
     def _note_failure(self, now: float, *, is_retry: bool) -> None:
         # A slow retry is no quiet time. Otherwise a store that hangs would begin one outage after another.

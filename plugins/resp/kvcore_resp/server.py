@@ -35,7 +35,7 @@ class Server:
         settings: Settings,
         commands: Mapping[bytes, Command],
         prefix: str,
-        outage_wait_s: float,
+        outage_wait_s: float | None,
     ) -> None:
         self._context = context
         self._connections: set[Connection] = set()

@@ -271,7 +271,7 @@ class Storage:
     """
 
     def __init__(
-        self, service: Service, gateway: Gateway, settings: Settings, prefix: str, outage_wait_s: float
+        self, service: Service, gateway: Gateway, settings: Settings, prefix: str, outage_wait_s: float | None
     ) -> None:
         limits = settings.limits
         self.service = service

@@ -153,7 +153,7 @@ class Port:
             b"hold": SessionCommand(1, "listing", lambda *_: self._is_released.wait()),
             b"refuse": KeyCommand(1, "write", lambda _: refusal),
         }
-        self.server = RespServer(context, self.gateway, node.settings, commands, "redis/", 10)
+        self.server = RespServer(context, self.gateway, node.settings, commands, "redis/", None)
         self.closed = self.server.metrics.closed
 
     async def connect(self, name: str = "all", *, is_stalled: bool = False) -> Client:

@@ -212,3 +212,23 @@ async def test_a_client_without_a_token_takes_neither_the_memory_nor_the_time_of
     await client.send(pack("SET", "a", 1))
     await asyncio.sleep(9)
     assert await client.send() == []
+
+
+@pytest.mark.parametrize(
+    ("is_failover", "configured_s", "wait_s"), [(True, None, 20), (False, None, 10), (True, 3, 3), (False, 30, 30)]
+)
+async def test_by_default_a_command_waits_longer_for_a_failover(port, is_failover, configured_s, wait_s):
+    client = await port.connect()
+    if configured_s:
+        port.server.storage.outage.wait_s = configured_s
+    error = UnavailableError("down", outcome="not-applied", is_failover=is_failover)
+
+    async def fail(requests):
+        return [error] * len(requests)
+
+    port.service.transact_many.side_effect = fail
+    assert await client.send(pack("INCR", "a")) == []
+    await asyncio.sleep(wait_s - 0.5)
+    assert await client.send() == []
+    await asyncio.sleep(1)
+    assert await client.send() == ["-TRYAGAIN down; nothing was changed"]
