@@ -38,6 +38,8 @@ class InstallRequest(msgspec.Struct, frozen=True, gc=False):
         ttl_ms: How long the entry stays in the cache, in milliseconds.
         accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor. The
             cache pins it, and ignores `ttl_ms`. Only a cache with the capability PINNING gets such an entry.
+        patient: The store has not taken this accepted write, so it fails unless the cache keeps it safely. The cache
+            may take up to two seconds for that, for example to wait for a slow replica: see `Inheritance`.
     """
 
     key: str
@@ -45,6 +47,7 @@ class InstallRequest(msgspec.Struct, frozen=True, gc=False):
     lease_id: str
     ttl_ms: int
     accepted: bool = False
+    patient: bool = False
 
 
 class RefreshRequest(msgspec.Struct, frozen=True, gc=False):

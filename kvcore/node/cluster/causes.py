@@ -207,7 +207,10 @@ def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
     can_queue = has_queue and down.isdisjoint({"queue", "cache"})  # only the cache could show a queued write
     queued = "Plain writes over HTTP" if health.default_ack == "accepted" else "Plain writes with ack=accepted"
     if ("store" in down or is_full) and can_queue:
-        writes = f"{queued} wait in the queue. Other writes fail, such as conditional writes and all writes of Redis clients."
+        # A cache warns if it cannot keep accepted writes, for example because it has lost its replicas.
+        has_warning = "cache" in health.components and health.components["cache"].warnings
+        fate = "can fail, because the cache has a warning" if has_warning else "wait in the queue"
+        writes = f"{queued} {fate}. Other writes fail, such as conditional writes and all writes of Redis clients."
     elif "store" in down:
         writes = "Writes fail."
     elif is_full:

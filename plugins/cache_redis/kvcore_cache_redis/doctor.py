@@ -1,9 +1,10 @@
 """Examines the Redis servers and Sentinels for `kvctl doctor`."""
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Literal
 
 from redis import exceptions
@@ -13,10 +14,13 @@ from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbidden
 from kvcore_cache_redis.master import allows_wait, check_commands, read_saved_identity
+from kvcore_cache_redis.replica_delays import measure_delays_ms
+from kvcore_cache_redis.replicas import WAIT_TIMEOUT_MS
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 _Info = Mapping[str, Any]
 _MIN_BACKLOG_BYTES: Final = 8_000_000
+_MAX_REPLICA_DELAY_MS: Final = 10
 _LOSES_PINS: Final = "makes requests wait for the workers, and up to 3 minutes for a lost one"
 
 
@@ -64,6 +68,7 @@ async def diagnose(settings: RedisSettings) -> Diagnosis:
     examinations += await asyncio.gather(
         *(_examine("Redis", address, server_connector, settings, _check_master) for address in sorted(masters)),
         *(_examine("Redis", address, server_connector, settings, _check_replica) for address in sorted(replicas)),
+        *(_examine_replication(address, server_connector, settings) for address in sorted(masters)),
     )
 
     return Diagnosis(
@@ -243,6 +248,28 @@ async def _check_inheritance(examination: _Examination, client: Redis, info: _In
         examination.remarks.append(f"it forbids {' and '.join(forbidden)}, so a restart or a failover {_LOSES_PINS}")
     elif not has_replicas:
         examination.remarks.append(f"it has no replica, so a restart {_LOSES_PINS}")
+
+
+async def _examine_replication(master: Address, connector: Connector, settings: RedisSettings) -> _Examination:
+    """Name the replicas that slow the accepted writes down."""
+    examination = _Examination(f"replicas of Redis {master}")
+    delays_ms: Mapping[Address, float] = {}
+    client = connector.client(master)
+    try:
+        with suppress(*DRIVER_ERRORS):  # the examination of the master reports these
+            async with asyncio.timeout(3 * connector.timeout_s):
+                delays_ms = await measure_delays_ms(client, f"{settings.namespace}.unused")
+    finally:
+        await close(client)
+
+    remedy = "move it closer to the master, or remove it, because writes wait for it whatever its `replica-priority`"
+    for replica, delay_ms in delays_ms.items():
+        if delay_ms == math.inf:
+            summary = f"{replica} acknowledges too late, so it delays accepted writes, or makes nodes store them"
+            examination.add("warning", summary, f"over {WAIT_TIMEOUT_MS} ms", f"check that it runs; if so, {remedy}")
+        elif delay_ms > _MAX_REPLICA_DELAY_MS:
+            examination.add("warning", f"{replica} slows each accepted write", f"by about {delay_ms:.0f} ms", remedy)
+    return examination
 
 
 async def _check_replica(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:

@@ -84,6 +84,11 @@ class MasterMonitor:
         """The number of connections for calls, and how many of them are in use."""
         return (0, 0) if self._master is None else self._master.pool.counts
 
+    @property
+    def has_lost_replicas(self) -> bool:
+        """Whether writes wait for replicas, but none was in sync at the last check."""
+        return self._master is not None and self._master.in_sync == 0
+
     async def master(self) -> Master:
         """Return the current master. If the last check or search is too old, wait for the next one.
 

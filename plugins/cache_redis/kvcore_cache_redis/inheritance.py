@@ -35,7 +35,13 @@ from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address
 
 _COMPLETE: Final = "inherited all"
+_CONDITIONAL: Final = "inherited if"
 _WHOLE: Final = "inherited"
+
+
+def lacks_followers(gap: str) -> bool:
+    """Return True if the inheritance of a gap is complete only once more replicas follow the master."""
+    return gap.startswith(_CONDITIONAL)
 
 
 def merge_pages(gap: str, pages: Sequence[CachePage]) -> CachePage:

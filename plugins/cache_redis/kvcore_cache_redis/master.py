@@ -36,9 +36,9 @@ from redis.asyncio.connection import Connection
 from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
-from kvcore_cache_redis.inheritance import count_followers
+from kvcore_cache_redis.inheritance import count_followers, lacks_followers
 from kvcore_cache_redis.pool import Pool
-from kvcore_cache_redis.replicas import WAIT_TIMEOUT_MS, ReplicaQuorum
+from kvcore_cache_redis.replicas import PATIENT_WAIT_TIMEOUT_MS, WAIT_TIMEOUT_MS, ReplicaQuorum
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 logger = logging.getLogger(__name__)
@@ -47,6 +47,8 @@ Argument = str | bytes | int
 
 CHECK_VALID_S: Final = 2.0
 """How long a successful check is valid. After this time, a node stops using the master until a check succeeds again."""
+_WAKE_DELAY_S: Final = 0.005
+"""How late the reply to WAIT may be before a PING wakes the server. Each further PING waits twice as long."""
 
 
 class Script:
@@ -68,6 +70,7 @@ _COUNTERS: Final = Script("counters")
 _CHECK_COMMANDS: Final = Script("check_commands")
 _REPORTS: Final = Script("reports")
 _INDEX_SUFFIX: Final = "!pinned"
+_DOUBT: Final = "%s may lack queued writes, so requests wait for all workers, if any: %s"
 _MARKER: Final = "return 'kvcore era {}'"
 
 
@@ -113,6 +116,13 @@ class Counts(NamedTuple):
     hits: int
     misses: int
     evictions: int
+
+
+class _Wait(NamedTuple):
+    """The arguments of WAIT."""
+
+    replicas: int
+    timeout_ms: int
 
 
 class _CheckReply(NamedTuple):
@@ -188,6 +198,7 @@ class Master:
         self._may_ask_replicas = bool(settings.sentinels)  # the replicas of a provider are not meant for clients
         self._lacks_followers = False
         self._followers = 0
+        self._has_warned_of_followers = False
 
         record_key, unused_key, _ = _check_keys(self.namespace)
         self._generation_keys = (record_key, unused_key)
@@ -239,6 +250,12 @@ class Master:
         if self._lacks_followers and self._may_ask_replicas:
             self._followers = await count_followers(self.client, self._connector)
 
+    def warn_if_unfollowed(self, gap: str) -> None:
+        """Log once that a gap, for which requests now wait, is that of an inheritance without enough followers."""
+        if lacks_followers(gap) and not self._has_warned_of_followers:
+            self._has_warned_of_followers = True
+            logger.warning(_DOUBT, self, "another replica has not followed it without a full sync, and may be ahead")
+
     def check_store(self) -> None:
         """Raise `UnavailableError` if the store's identity has changed since this object was created."""
         if self._store is not self._tracker.newest:
@@ -267,19 +284,24 @@ class Master:
         return self._evaluate(script, [*[prefix + key for key in keys], index or self.index], arguments)
 
     async def run_replicated(
-        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]
+        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument], *, is_patient: bool
     ) -> tuple[Any, bool]:
         """Like `run_with_index`, but also return whether the next generation would inherit what the script has pinned.
 
         Without replicas, that is always taken for granted.
         """
+        if is_patient:
+            await self.quorum.settle()
+
         replicas = self.quorum.size
         if not replicas:
             reply = await self.run_with_index(script, keys, arguments)
             is_replicated = replicas is None
         else:
             slots = [*[self.prefix + key for key in keys], self.index]
-            reply, acknowledged = await self._evaluate(script, slots, arguments, replicas)
+            # Among several replicas, one may be lost. A quick miss then leads to the check that gives it up.
+            timeout_ms = PATIENT_WAIT_TIMEOUT_MS if is_patient and replicas == 1 else WAIT_TIMEOUT_MS
+            reply, acknowledged = await self._evaluate(script, slots, arguments, _Wait(replicas, timeout_ms))
             is_replicated = acknowledged >= replicas
             if not is_replicated:
                 self.quorum.record_miss()
@@ -322,21 +344,21 @@ class Master:
         return version.decode()
 
     async def _evaluate(
-        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument], replicas: int = 0
+        self, script: Script, keys: Sequence[str], arguments: Sequence[Argument], wait: _Wait | None = None
     ) -> Any:
         command = (len(keys), *keys, *arguments)
         try:
-            return await self.execute("EVALSHA", script.digest, *command, replicas=replicas)
+            return await self.execute("EVALSHA", script.digest, *command, wait=wait)
         except UnavailableError as error:
             if not isinstance(error.__cause__, exceptions.NoScriptError):
                 raise
             # This also loads the script for later calls.
-            return await self.execute("EVAL", script.text, *command, replicas=replicas)
+            return await self.execute("EVAL", script.text, *command, wait=wait)
 
-    async def execute(self, *command: Argument, replicas: int = 0) -> Any:
+    async def execute(self, *command: Argument, wait: _Wait | None = None) -> Any:
         """Send a command and return its reply, with strings as bytes.
 
-        With `replicas`, send WAIT in the same round trip, and return the reply and how many replicas have acknowledged.
+        With `wait`, send WAIT in the same round trip, and return the reply and how many replicas have acknowledged.
 
         Raises:
             UnavailableError: The server cannot be reached, or refuses the command.
@@ -347,16 +369,24 @@ class Master:
         try:
             # Bypass the client of redis-py. For a command with 256 keys, that takes 0.2 ms of CPU time instead of 1 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
-            if replicas:
-                packed += pack_command(("WAIT", replicas, WAIT_TIMEOUT_MS))  # type: ignore[arg-type]  # as above
-            due_replies = 2 if replicas else 1
+            if wait:
+                packed += pack_command(("WAIT", *wait))  # type: ignore[arg-type]  # as above
+            due_replies = 2 if wait else 1
 
             try:
                 await connection.send_packed_command(packed, check_health=False)
                 reply = await connection.read_response(disable_decoding=True, disconnect_on_error=False)
                 due_replies -= 1
-                if replicas:
-                    reply = reply, await self._read_acknowledged(connection)
+                if wait:
+                    # Redis looks at the timeout of WAIT only when something wakes it. On a quiet server, that is its
+                    # timer, which runs every 100 ms by default (`hz`). So wake it, and let the pool discard the PONGs.
+                    timeout_s, delay_s = wait.timeout_ms / 1000 + _WAKE_DELAY_S, _WAKE_DELAY_S
+                    while (acknowledged := await self._read_acknowledged(connection, timeout_s)) is None:
+                        if connection.is_connected:  # otherwise redis-py would connect again
+                            due_replies += 1
+                            await connection.send_command("PING", check_health=False)
+                        timeout_s = delay_s = 2 * delay_s
+                    reply = reply, acknowledged
                     due_replies -= 1
             # Not `translate_errors`, because a context manager would add a tenth to the CPU time of a command.
             except DRIVER_ERRORS as error:
@@ -376,10 +406,13 @@ class Master:
             self.pool.release(connection, due_replies=due_replies)
         return reply
 
-    async def _read_acknowledged(self, connection: Connection) -> Any:
-        """Return the reply to WAIT. If the server has begun to forbid that command, the next check finds out."""
+    async def _read_acknowledged(self, connection: Connection, timeout_s: float) -> Any:
+        """Return the reply to WAIT, or None after the timeout.
+
+        If the server has begun to forbid that command, the next check finds out.
+        """
         try:
-            return await connection.read_response(disconnect_on_error=False)
+            return await connection.read_response(timeout=timeout_s, disconnect_on_error=False)
         except exceptions.ResponseError:
             self._may_wait = False
             return 0
@@ -416,7 +449,7 @@ class Master:
                 reply = _CheckReply(*await ask(*command, reply.generation, successor))
 
         if reply.doubt:
-            logger.warning("%s may lack queued writes, so requests wait for all workers, if any: %s", self, reply.doubt)
+            logger.warning(_DOUBT, self, reply.doubt)
         if reply.newest_store:
             self._tracker.observe(StoreIdentity.parse(reply.newest_store))
         return reply

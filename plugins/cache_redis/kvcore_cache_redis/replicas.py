@@ -7,6 +7,11 @@ write itself, and the next check tells why:
 
 * A Sentinel is replacing the master. Then no replica counts any more.
 * Otherwise the replica is lost, hangs or is far away. Then one replica is enough for a while.
+
+If the store is down, a *patient* write waits for that check, and then gives the one replica much more time.
+
+A replica with `replica-priority 0` is never promoted, but counts like any other. WAIT cannot name the replicas that it
+waits for. So with a lower number, this replica could acknowledge in place of the one that a Sentinel has just promoted.
 """
 
 import asyncio
@@ -15,6 +20,8 @@ from typing import Final
 
 WAIT_TIMEOUT_MS: Final = 50
 """Half of the default `cache.deadline_s`. A write whose replicas take longer goes to the store."""
+PATIENT_WAIT_TIMEOUT_MS: Final = 800
+"""With the second that two checks take beside a Sentinel that hangs, this fits into the time of a patient install."""
 _ONE_IS_ENOUGH_S: Final = 30.0
 
 
@@ -26,6 +33,7 @@ class ReplicaQuorum:
         self._in_sync: int | None = None
         self._missed_at = math.inf  # the first miss that no check has explained yet
         self._one_is_enough_until = -math.inf
+        self._checked = asyncio.Event()
 
     @property
     def size(self) -> int | None:
@@ -38,9 +46,17 @@ class ReplicaQuorum:
         """Note that too few replicas have acknowledged a write."""
         self._missed_at = min(self._missed_at, self._now_s())
 
+    async def settle(self) -> None:
+        """Wait until a check has explained the last miss, if that can lower `size`."""
+        while (self.size or 0) > 1 and self._missed_at < math.inf:
+            await self._checked.wait()
+
     def record_check(self, in_sync: int | None, *, is_being_replaced: bool, requested_at: float) -> None:
         """Note what the master and the Sentinels have replied to a check that began at a time of the event loop."""
         self._in_sync = 0 if in_sync and is_being_replaced else in_sync
         if self._missed_at <= requested_at:
             self._missed_at = math.inf
             self._one_is_enough_until = requested_at + _ONE_IS_ENOUGH_S
+
+        self._checked.set()
+        self._checked.clear()

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,8 +19,9 @@ from kvcore_cache_redis import master as master_module
 from kvcore_cache_redis.cache import open_redis
 from kvcore_cache_redis.doctor import diagnose
 from kvcore_cache_redis.inheritance import merge_pages
-from kvcore_cache_redis.replicas import ReplicaQuorum
+from kvcore_cache_redis.replicas import WAIT_TIMEOUT_MS, ReplicaQuorum
 from tests.plugins.cache_redis.test_pins import close_gap, pin, read_page
+from tests.support.links import Link
 
 ONE, TWO = Entry(version(1), b"one"), Entry(version(2), b"two")
 CANARY = "kvcore.check"
@@ -37,11 +39,11 @@ async def wait_for(condition, what):
     await asyncio.to_thread(wait_until, condition, timeout_s=60, what=what)
 
 
-async def follow(replica, master):
-    """Return when the replica acknowledges the master's writes."""
+async def follow(replica, master, *, asking=None):
+    """Return when the replica acknowledges the master's writes. If `master` is a relay, `asking` is its server."""
     ask(replica, "REPLICAOF", master.host, str(master.port))
     online = f"port={replica.port},state=online"
-    await wait_for(lambda: online in ask(master, "INFO", "replication"), "the replica")
+    await wait_for(lambda: online in ask(asking or master, "INFO", "replication"), "the replica")
     await wait_for(lambda: read_info(replica)["master_link_status"] == "up", "the replica's link")
 
 
@@ -155,9 +157,13 @@ async def test_a_master_that_has_lost_its_replicas_trusts_no_pin_for_ten_minutes
 
     async with servers.open(master) as cache:
         assert await pin(cache, {"key": TWO}) == [None]
+        assert await install_patiently(cache) == [None]
+        assert "each write needs the store" in cache.warnings()[0]
+
         ask(master, "HINCRBY", "kvcore.replicas", "seen", "-600")
         await check(cache)
         assert await pin(cache, {"key": TWO}) == [True]
+        assert not cache.warnings()
 
 
 @pytest.mark.parametrize("is_master_stalled", [False, True])
@@ -173,6 +179,84 @@ async def test_a_cancelled_wait_leaves_no_reply_for_the_next_call(servers, is_ma
 
         await asyncio.gather(*(await cache._monitor.master()).pool._reclaiming)
         assert await cache.read(["key"]) == [TWO]
+
+
+async def install_patiently(cache):
+    return await cache.install([InstallRequest("key", TWO, "", 1, accepted=True, patient=True)])
+
+
+@asynccontextmanager
+async def distant_replica(servers, master, delay_s):
+    """Yield a replica whose acknowledgements take this long."""
+    link, replica = Link([master]), servers.start()
+    async with link.serve():
+        await follow(replica, SimpleNamespace(host=master.host, port=link.get_port(master)), asking=master)
+        link.delay_s = delay_s
+        yield replica
+
+
+@pytest.mark.slow
+async def test_a_patient_write_outlasts_a_replica_that_hangs_with_its_sentinel(faulty_servers, sentinel_settings):
+    """The check that gives the replica up waits for that Sentinel."""
+    master = faulty_servers.current_master()
+    replica = next(server for server in (faulty_servers.master, *faulty_servers.replicas) if server is not master)
+    async with open_redis(sentinel_settings()) as cache:
+        await eventually(lambda: is_replicated(cache, {"key": ONE}), what="a replicated write")
+        faulty_servers.sentinels[0].pause()
+        replica.pause()
+        assert await pin(cache, {"key": TWO}) == [None]
+        assert await install_patiently(cache) == [True]
+
+
+@pytest.mark.slow
+async def test_a_patient_write_waits_for_a_distant_replica(servers, monkeypatch):
+    master = servers.start()
+    async with distant_replica(servers, master, 0.15), servers.open_settled(master) as cache:
+        monkeypatch.setattr(master_module, "WAIT_TIMEOUT_MS", WAIT_TIMEOUT_MS)
+        assert await pin(cache, {"key": TWO}) == [None]
+        assert await install_patiently(cache) == [True]
+
+
+@pytest.mark.slow
+async def test_a_replica_that_looks_late_after_a_stall_still_counts(servers):
+    """It has not acknowledged for two seconds when the check comes, but does so as soon as a write asks it."""
+    master, replica = await servers.start_replicated(1)
+    async with servers.open_settled(master) as cache:
+        replica.pause()
+        await wait_for(lambda: "lag=2" in read_info(master)["slave0"], "the lag")
+        await check(cache)
+        replica.resume()
+        assert await pin(cache, {"key": TWO}) == [True]
+
+
+async def test_a_write_wakes_a_quiet_server_when_its_wait_is_over(servers, monkeypatch):
+    """With `hz 1` and no checks, the server would look at the timeout only once a second."""
+    master, replica = await servers.start_replicated(1)
+    async with servers.open_settled(master) as cache:
+        monkeypatch.setattr(master_module, "WAIT_TIMEOUT_MS", WAIT_TIMEOUT_MS)
+        monkeypatch.setattr(cache._monitor, "_check", lambda _: asyncio.Event().wait())
+        current = await cache._monitor.master()
+        ask(master, "CONFIG", "SET", "hz", "1")
+        ask(master, "CONFIG", "RESETSTAT")
+        replica.pause()
+
+        assert await pin(cache, {"key": TWO}) == [None]
+        await asyncio.gather(*current.pool._reclaiming)
+        assert "cmdstat_ping" in ask(master, "INFO", "commandstats")
+        assert await cache.read(["key"]) == [TWO]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("delay_s", "summary"), [(0.03, "slows each accepted write"), (0.2, "acknowledges too late")])
+async def test_the_doctor_names_a_slow_replica(servers, make_settings, delay_s, summary):
+    master, _ = await servers.start_replicated(1)
+    ask(master, "CONFIG", "SET", "repl-backlog-size", "8mb")
+    async with distant_replica(servers, master, delay_s) as slow:
+        findings = (await diagnose(make_settings(master))).findings
+
+    (warning,) = (finding for finding in findings if finding.level != "ok")
+    assert warning.summary.startswith(f"{slow.address} {summary}")
+    assert ask(master, "KEYS", "*") == []
 
 
 async def test_no_replica_counts_while_a_sentinel_replaces_the_master():
@@ -239,7 +323,7 @@ async def test_a_promoted_replica_vouches_once_the_other_replica_follows_it(serv
 
 @pytest.mark.slow
 @pytest.mark.parametrize("other_replica", ["follows", "is dead"])
-async def test_a_replica_that_was_behind_does_not_vouch(servers, other_replica):
+async def test_a_replica_that_was_behind_does_not_vouch(servers, other_replica, caplog):
     """It is promoted because of its priority, or because the replica that has the write is lost too."""
     master, behind, ahead = await servers.start_replicated(2)
     async with servers.open_settled(master) as cache:
@@ -252,6 +336,7 @@ async def test_a_replica_that_was_behind_does_not_vouch(servers, other_replica):
 
     async with servers.open(behind, through_sentinel=True) as cache:
         assert await read_inheritance(cache) == ({"key": ONE}, False)
+    assert caplog.text.count("may lack queued writes") == 1
 
 
 @pytest.mark.slow
@@ -283,7 +368,7 @@ async def test_the_doctor_warns_of_a_small_replication_backlog(servers, make_set
 
 
 @pytest.mark.slow
-async def test_the_only_replica_in_sync_vouches_alone(servers):
+async def test_the_only_replica_in_sync_vouches_alone(servers, caplog):
     """The other replica hangs, before and after the failover."""
     master, promoted, hanging = await servers.start_replicated(2)
     async with servers.open_settled(master) as cache:
@@ -294,6 +379,7 @@ async def test_the_only_replica_in_sync_vouches_alone(servers):
 
     async with servers.open(promoted) as cache:
         assert await read_inheritance(cache) == ({"key": TWO}, True)
+    assert "may lack queued writes" not in caplog.text
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ FAILING = "the store responds, but recent calls to it have failed"
 NO_WORKER = "no worker takes the writes from the queue: start one with `kvctl worker`"
 UP = ComponentHealth(status="up", backend="", breaker="closed", ping_ms=0)
 DOWN = replace(UP, status="down")
+WARNS = replace(UP, warnings=("no replica is in sync",))
 WITHOUT_STORE = Health(status="degraded", version="", node="", profile="", components={"store": DOWN})
 WAITING = {"is_waiting_for_workers": True}
 FAULTS = {STORE: ("store", "down"), QUEUE: ("queue", "down"), CACHE: ("cache", "down"), FAILING: ("store", "failing")}
@@ -106,6 +107,11 @@ def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str)
         ([STORE], {}, "fail, such as conditional writes and all writes of Redis clients."),
         ([STORE], {"default_ack": "stored"}, "Plain writes with ack=accepted wait in the queue."),
         ([STORE], {"can_queue_writes": False, "components": {"store": DOWN}}, "Reads fail. Writes fail."),
+        (
+            [STORE],
+            {"components": {"store": DOWN, "queue": UP, "cache": WARNS}},
+            "over HTTP can fail, because the cache",
+        ),
         ([STORE, QUEUE], {}, "listings fail. Writes fail."),
         ([STORE, CACHE], {}, "Reads fail. Writes fail."),
         ([CACHE], {}, "slower. Writes still work."),

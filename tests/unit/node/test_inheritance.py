@@ -9,13 +9,17 @@ from msgspec.structs import replace
 from kvcore.backends.cache import CachePage, Inheritance
 from kvcore.backends.capabilities import Capability
 from kvcore.errors import UnavailableError
+from kvcore.http.problems import problem_response
 from tests.support.fake_cluster import FakeCluster, write_status
 from tests.support.fakes import FakeCache, FakeQueue
 from tests.unit.node.test_backlog import accept_a_write, increment, running_backlog
 
 
 class InheritingCache(FakeCache, Inheritance):
-    """Each page of its inheritance has one pin, and takes `page_s`. It replies `replicated` for a visible pin."""
+    """Each page of its inheritance has one pin, and takes `page_s`. It replies `replicated` for a visible pin.
+
+    With `replica_delay_s`, a patient install takes that long, and is replicated.
+    """
 
     capabilities = FakeCache.capabilities | {Capability.INHERITANCE}
 
@@ -25,6 +29,7 @@ class InheritingCache(FakeCache, Inheritance):
         self.is_complete = True
         self.page_s = 0
         self.replicated = True
+        self.replica_delay_s = 0
 
     def fail_over(self, *, is_complete=True):
         self.ancestors |= self.pins
@@ -33,7 +38,11 @@ class InheritingCache(FakeCache, Inheritance):
         self.is_complete = is_complete
 
     async def install(self, installs):
-        return [is_visible and self.replicated for is_visible in await super().install(installs)]
+        replicated = self.replicated
+        if self.replica_delay_s and any(request.patient for request in installs):
+            await asyncio.sleep(self.replica_delay_s)
+            replicated = True
+        return [is_visible and replicated for is_visible in await super().install(installs)]
 
     async def refresh(self, refreshes):
         for request in refreshes:
@@ -169,3 +178,33 @@ async def test_a_replica_that_is_lost_with_the_store_fails_no_write(cluster):
     asyncio.get_running_loop().call_later(0.02, setattr, cluster.cache, "replicated", True)
     cluster.fail(store="before")
     assert await write_status(cluster.service.put("a/1", b"222")) == "accepted"
+
+
+@pytest.mark.parametrize(("delay_s", "status"), [(1.8, "accepted"), (60, "unknown")])
+async def test_without_the_store_a_write_waits_two_seconds_for_a_replica(cluster, delay_s, status):
+    """The wait delays no other call to the cache, and opens no circuit breaker."""
+    cluster.cache.replicated, cluster.cache.replica_delay_s = None, delay_s
+    cluster.fail(store="before")
+    writes = [asyncio.create_task(write_status(cluster.service.put(f"a/{number}", b"2"))) for number in range(5)]
+
+    await asyncio.sleep(1)
+    cluster.cache.replicated = True
+    assert await asyncio.wait_for(write_status(cluster.service.put("other", b"3")), 0.1) == "accepted"
+    assert await asyncio.wait_for(asyncio.gather(*writes), 1.5) == [status] * 5
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_failover"),
+    [("a lost worker", True), ("a queue without a leader", True), ("a lost worker and the store", False)],
+)
+async def test_an_error_says_whether_the_node_only_waits_for_a_failover(cluster, fault, is_failover):
+    cluster.queue.lose_worker()
+    cluster.fail(cache="before")
+    if fault == "a queue without a leader":
+        cluster.fail(queue="before")
+    elif not is_failover:
+        cluster.service.batch.backlog._cache.store_probe.is_down = True
+
+    with pytest.raises(UnavailableError) as raised:
+        await increment(cluster.service)
+    assert (b'"failover":true' in problem_response(raised.value).body) == is_failover

@@ -15,17 +15,21 @@ local function read_time_s(info)
   return math.floor((read_field(info, 'server_time_usec') or 0) / 1e6)
 end
 
--- Returns the addresses of the replicas that are online, and of those that have just acknowledged, as each does once a
--- second. A backup with `redis-cli --rdb` looks like a replica with the port 0.
+-- Returns the addresses of the replicas that are online, of those that have just acknowledged, as each does once a
+-- second, and of those that have done so in the last few seconds. A backup with `redis-cli --rdb` looks like a replica
+-- with the port 0.
 local function list_replicas(info)
-  local online, in_sync = {}, {}
+  local online, in_sync, recent = {}, {}, {}
   for ip, port, lag_s in string.gmatch(info, 'ip=([^,]+),port=([1-9]%d*),state=online,offset=%d+,lag=(%d+)') do
     online[#online + 1] = ip .. ':' .. port
     if tonumber(lag_s) < 2 then
       in_sync[#in_sync + 1] = ip .. ':' .. port
     end
+    if tonumber(lag_s) < 4 then
+      recent[#recent + 1] = ip .. ':' .. port
+    end
   end
-  return online, in_sync
+  return online, in_sync, recent
 end
 
 local function note(name, value)
@@ -46,7 +50,7 @@ end
 
 -- Updates the notes and the canary. Returns how many replicas are in sync, or false if the caller is not to wait.
 local function describe_replicas(info, may_wait)
-  local online, in_sync = list_replicas(info)
+  local online, in_sync, recent = list_replicas(info)
   local now_s = read_time_s(info)
   local has_replicas = now_s > 0 and now_s - note_time('seen', now_s, #online > 0) < FORGET_REPLICAS_S
 
@@ -73,7 +77,8 @@ local function describe_replicas(info, may_wait)
   elseif since_s ~= 'all wait' and math.abs(now_s - since_s) >= CANARY_AGE_S then
     redis.call('SET', CANARY, 'all wait')
   end
-  return #in_sync
+  -- After a stall of the master's machine, all replicas look late. With 0, no write would even ask them.
+  return #in_sync > 0 and #in_sync or #recent
 end
 
 -- Call this on a new master, before `describe_replicas`. If it may have all acknowledged pins, this returns how many
