@@ -37,8 +37,13 @@ def lock(
         list[str], typer.Argument(metavar="-- COMMAND...", show_default=False, help="A program and its arguments.")
     ],
     ttl: Annotated[
-        int, typer.Option(metavar="TIME", parser=parse_ttl, help="How long the lock outlives a crash: 15, 45s or 5m.")
-    ] = 15,
+        int,
+        typer.Option(
+            metavar="TIME",
+            parser=parse_ttl,
+            help="How long the lock outlives a crash: 30, 45s or 5m. It outlasts an outage of half that time.",
+        ),
+    ] = 30,
     timeout: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0, help="How long to wait for the lock. 0 tries once. Default: no limit."),

@@ -66,7 +66,7 @@ from kvcore.wire.records import decode_value
 lazy from kvcore.client._transaction_types import AsyncTransact, Transact
 
 DEFAULT_WAIT_S: Final = 20
-DEFAULT_LOCK_TTL_S: Final = 15
+DEFAULT_LOCK_TTL_S: Final = 30
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
 _DEFAULT_MIRROR_BYTES: Final = 256 << 20
 _CLOSE_CHECK_S: Final = 0.1
@@ -685,7 +685,7 @@ class Client(_BaseClient[Connections]):
 
         The block waits for the lock, renews it, and releases it.
 
-        `ttl_s`: the lock expires this many seconds after its last renewal.
+        `ttl_s`: the lock expires this many seconds after its last renewal. It outlasts an outage of half that time.
         `timeout_s`: how long to wait for it. 0 tries once, and None waits without a limit.
 
         Raises:

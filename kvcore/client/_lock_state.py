@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from threading import Semaphore
 from typing import Final, cast
 from uuid import uuid4
@@ -31,9 +31,14 @@ from kvcore.wire.kv import Value
 
 _logger: Final = logging.getLogger("kvcore.client")
 
-_RENEW_AFTER: Final = 1 / 3
+_RENEW_AFTER: Final = 1 / 6
+_RETRY_AFTER: Final = 1 / 30
 _LOST_AFTER: Final = 0.8
-"""Fractions of the TTL. The last fifth gives the holder time to stop, and allows for clocks that differ."""
+"""Fractions of the TTL. The last fifth gives the holder time to stop, and allows for clocks that differ.
+
+With these, a lock outlasts an outage of half its TTL. For example, with a TTL of 30 s, an outage of 15 s begins at
+worst just before the renewal at second 5. That leaves the seconds 20 to 24 for a renewal, which is tried every second.
+"""
 _MIN_CALL_TIMEOUT_S: Final = 3.0
 """Each request gets at least this time, even if `timeout_s` has passed or the lock has expired."""
 _MAX_POLL_S: Final = 20.0
@@ -143,7 +148,7 @@ class LockState:
         """Renew a lock that took long to acquire. Return True if this holder has the lock, with time left."""
         sent_at = self._clock()
         try:
-            yield from self._send_renewal(self._ttl_s * _RENEW_AFTER)
+            yield from self._send_renewal(self._ttl_s / 3)
         except ConditionFailedError:
             return False
         except UnavailableError:
@@ -173,16 +178,16 @@ class LockState:
             if value.expires_at is None:
                 self._warn_of_lasting_key()
 
-            # Read the key again when it changes or expires. Without the feed, read it after a pause that grows.
+            # Read the key again when it is deleted or expires. Without the feed, read it after a pause that grows.
             poll_delay_s = backoff_s(self._retries, polls + 1, retry_after_s=0)
-            expires_in_s = value.expires_at.timestamp() - time.time() if value.expires_at else math.inf
+            expires_in_s = _seconds_until(value.expires_at)
             if expires_in_s <= 0:  # our clock is ahead of the node's
                 expires_in_s = poll_delay_s
                 polls += 1
 
             wake_at = min(self._clock() + expires_in_s, deadline_at)
             if cursor:
-                cursor = yield from self._wait_for_change(cursor, wake_at)
+                cursor = yield from self._wait_for_release(cursor, wake_at, deadline_at)
             if not cursor:  # the feed is not available, or has just failed, so poll the key
                 polls += 1
                 yield min(poll_delay_s, self._time_left_s(wake_at))
@@ -209,8 +214,8 @@ class LockState:
             self._has_feed = not isinstance(error, UnsupportedError)
             return None
 
-    def _wait_for_change(self, cursor: str, wake_at: float) -> Steps[str | None]:
-        """Wait until the key changes, or until `wake_at`.
+    def _wait_for_release(self, cursor: str, wake_at: float, deadline_at: float) -> Steps[str | None]:
+        """Wait until the key is deleted, or until `wake_at`. Each renewal moves that time, at most to the deadline.
 
         Return the next cursor, or None if the feed did not respond.
         """
@@ -228,8 +233,11 @@ class LockState:
 
                 cursor = page.cursor
                 # The feed also reports other keys that begin with the name of the lock.
-                if any(change.key == self.name for change in page.changes):
-                    break
+                for change in page.changes:
+                    if change.key == self.name:
+                        # Without an expiry, the key was deleted, or is one of which the caller must warn.
+                        expires_in_s = _seconds_until(change.expires_at) if change.expires_at else 0
+                        wake_at = min(self._clock() + expires_in_s, deadline_at)
         except KvcoreError:
             return None
         finally:
@@ -263,12 +271,14 @@ class LockState:
             return
 
         sent_at = self._clock()
-        timeout_s = min(max(self._ttl_s / 5, 1.0), self.remaining_s())  # leaves time to try another connection
+        # The request may be lost just before an outage ends, so leave half of the time for another attempt.
+        remaining_s = self.remaining_s()
+        timeout_s = min(max(min(self._ttl_s / 5, remaining_s / 2), 1.0), remaining_s)
         try:
             yield from self._send_renewal(timeout_s)
         except UnavailableError:
             # The lock is not lost yet, so try again soon.
-            self._renew_at = self._clock() + min(self._ttl_s / 20, self._retries.max_delay_s)
+            self._renew_at = sent_at + min(self._ttl_s * _RETRY_AFTER, self._retries.max_delay_s)
         except ConditionFailedError:
             self.lose("its key has expired, or was changed")
         except KvcoreError as error:
@@ -328,3 +338,7 @@ class LockState:
         retries = replace(self._retries, deadline_s=deadline_s, tries=tries or self._retries.tries)
         # The requests of a holder are urgent, so that a busy client does not make it lose the lock.
         return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.fencing_token)), self._tracker)
+
+
+def _seconds_until(expires_at: datetime | None) -> float:
+    return expires_at.timestamp() - time.time() if expires_at else math.inf

@@ -18,7 +18,8 @@ import { type Semaphore, sleep } from "./waiting.js";
 import { buildChangesCall } from "./watch.js";
 
 // Parts of the TTL. The last fifth is for the holder to stop, and for clocks that differ.
-const RENEW_AFTER = 1 / 3;
+const RENEW_AFTER = 1 / 6;
+const RETRY_AFTER = 1 / 30;
 const LOST_AFTER = 0.8;
 /** How long a call may take although the timeout or the lock has run out. */
 const MIN_CALL_MS = 3000;
@@ -46,7 +47,7 @@ export class LockState implements Lock {
 
   constructor(transport: Transport, name: string, options: LockOptions) {
     checkOptions(options, "ttlSeconds", "timeoutMs", "signal");
-    const { ttlSeconds = 15, timeoutMs = Infinity, signal } = options;
+    const { ttlSeconds = 30, timeoutMs = Infinity, signal } = options;
     if (!Number.isInteger(ttlSeconds) || ttlSeconds < 1 || typeof timeoutMs !== "number" || !(timeoutMs >= 0)) {
       throw new TypeError("ttlSeconds must be a whole number of at least 1, and timeoutMs at least 0");
     }
@@ -135,7 +136,7 @@ export class LockState implements Lock {
   /** Return true if the key is still this holder's, and has time left. */
   async #renewLateLock(): Promise<boolean> {
     try {
-      this.#extend(await this.#renew(this.#ttlMs * RENEW_AFTER, this.#signal));
+      this.#extend(await this.#renew(this.#ttlMs / 3, this.#signal));
     } catch (error) {
       if (error instanceof ConditionFailedError) return false;
       if (!(error instanceof UnavailableError)) throw error;
@@ -168,7 +169,7 @@ export class LockState implements Lock {
       if (expiresInMs === Infinity) this.#warnOfLastingKey();
       if (expiresInMs <= 0) [expiresInMs, polls] = [delayMs, polls + 1]; // our clock is ahead of the node's
       const wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
-      cursor &&= await this.#waitForChange(cursor, wakeAt);
+      cursor &&= await this.#waitForRelease(cursor, wakeAt);
       if (!cursor) {
         polls++;
         await sleep(Math.min(delayMs, getMsUntil(wakeAt)), this.#signal);
@@ -199,15 +200,23 @@ export class LockState implements Lock {
     }
   }
 
-  /** Wait until the key changes, or until `wakeAt`. Return the next cursor, or undefined if the feed failed. */
-  async #waitForChange(after: string, wakeAt: number): Promise<string | undefined> {
+  /**
+   * Wait until the key is deleted, or until `wakeAt`. Each renewal moves that time, at most to the deadline. Return the
+   * next cursor, or undefined if the feed failed.
+   */
+  async #waitForRelease(after: string, wakeAt: number): Promise<string | undefined> {
     if (!(await this.#watchSlots.acquire(0, this.#signal))) return undefined;
     try {
       for (let remainingMs; (remainingMs = getMsUntil(wakeAt));) {
         const call = buildChangesCall(this.#name, { after }, Math.min(Math.ceil(remainingMs / 1000), MAX_POLL_SECONDS));
         const page = await this.#transport.send(call, this.#signal, remainingMs);
         after = page.cursor;
-        if (page.changes.some(({ key }) => key === this.#name)) break;
+        for (const change of page.changes) {
+          if (change.key !== this.#name) continue;
+          // If a live key has no expiry, the read of the caller leads to a warning.
+          const expiresInMs = !change.deleted && change.expiresAt ? change.expiresAt.getTime() - Date.now() : 0;
+          wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
+        }
       }
       return after;
     } catch (error) {
@@ -240,15 +249,18 @@ export class LockState implements Lock {
     for (;;) {
       await sleep(getMsUntil(this.#renewAt), signal);
       if (!this.#isActive()) return;
+      const retryAt = performance.now() + Math.min(this.#ttlMs * RETRY_AFTER, this.#transport.retries.maxDelayMs);
       try {
-        // The timeout leaves time to try another connection.
-        const sentAt = await this.#renew(Math.min(Math.max(this.#ttlMs / 5, 1000), this.remainingMs), signal);
+        // The request may be lost just before an outage ends, so leave half of the time for another attempt.
+        const { remainingMs } = this;
+        const timeoutMs = Math.min(Math.max(Math.min(this.#ttlMs / 5, remainingMs / 2), 1000), remainingMs);
+        const sentAt = await this.#renew(timeoutMs, signal);
         if (this.#isActive()) this.#extend(sentAt);
       } catch (error) {
         signal.throwIfAborted();
         if (error instanceof ConditionFailedError) return this.#lose(KEY_CHANGED);
         if (!(error instanceof UnavailableError)) return this.#lose(`its renewal was refused: ${error}`);
-        this.#renewAt = performance.now() + Math.min(this.#ttlMs / 20, this.#transport.retries.maxDelayMs);
+        this.#renewAt = retryAt;
       }
     }
   }

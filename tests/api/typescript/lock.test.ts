@@ -60,7 +60,7 @@ test("renewals outlast the TTL, despite a failed one and a busy client", async (
     await client.transaction([lock.check()]);
     return lock;
   };
-  // The proxy assigns its faults in order, so all reads must arrive before the first renewal, at a third of the TTL.
+  // The proxy assigns its faults in order, so all reads must arrive before the first renewal, at a sixth of the TTL.
   // With the default TTL, the reads would time out before the lock is lost, and the client would no longer be busy.
   const lock = await proxy.client.lock(name, work, { ttlSeconds: 9 }).finally(() => busy.abort());
   expect([lock.lost.aborted, lock.remainingMs]).toEqual([false, 0]);
@@ -143,3 +143,26 @@ test.each([{ ttlSeconds: 0 }, { ttlSeconds: 1.5 }, { timeoutMs: -1 }, { timeoutM
     await expect(client.lock("k", () => {}, options as object)).rejects.toThrow(TypeError);
   },
 );
+
+test("a waiter does not read the key for each renewal", async () => {
+  const name = newKey();
+  const proxy = await startProxy();
+  let waiting: Promise<void> | undefined;
+  const work = async () => {
+    waiting = proxy.client.lock(name, () => {});
+    await vi.waitUntil(() => proxy.requests.filter(({ method }) => method === "GET").length > 6, { timeout: 30_000 });
+    // The first try, and one read.
+    expect(proxy.requests.filter(({ method }) => method === "POST").length).toBe(2);
+  };
+  await client.lock(name, work, { ttlSeconds: 3 });
+  await waiting;
+});
+
+test("a lock with the default TTL outlasts 15 seconds in which all requests are dropped", async () => {
+  // The outage begins just before the first renewal.
+  let endsAt: number | undefined;
+  const drop: Fault = (response, forward) =>
+    performance.now() < (endsAt ??= performance.now() + 15_000) ? undefined : pass(response, forward);
+  const proxy = await startProxy([pass, ...Array(30).fill(drop)]);
+  await proxy.client.lock(newKey(), () => sleep(26_000));
+});

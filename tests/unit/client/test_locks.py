@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
@@ -50,7 +51,7 @@ async def client(node: FakeNode) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def test_a_lock_is_renewed_after_each_third_of_its_ttl(node: FakeNode, client: AsyncClient) -> None:
+async def test_a_lock_is_renewed_after_each_sixth_of_its_ttl(node: FakeNode, client: AsyncClient) -> None:
     """Each renewal and the release check the holder. The fencing token stays."""
     node.respond_with(COMMITTED, data_response([stored_result(version="f" * 24)] * 2))
     async with client.lock("k", ttl_s=30) as lock:
@@ -61,7 +62,7 @@ async def test_a_lock_is_renewed_after_each_third_of_its_ttl(node: FakeNode, cli
     first, *renewals, release = (json.loads(request.content)["operations"] for request in node.requests)
     check = {"op": "check", "key": "k", "value": lock.holder}
     assert first[0] == {"op": "put", "key": "k", "value": lock.holder, "ttl": 30, "if_none_match": "*"}
-    assert renewals == [[check, {"op": "patch", "key": "k", "ttl": 30}]] * 4
+    assert renewals == [[check, {"op": "patch", "key": "k", "ttl": 30}]] * 8
     assert release == [check, {"op": "delete", "key": "k"}]
 
 
@@ -76,7 +77,7 @@ async def test_a_lock_survives_a_short_outage(node: FakeNode, client: AsyncClien
 
 @pytest.mark.parametrize(
     ("response", "lost_after_s", "reason"),
-    [(TAKEN, 10, "was changed"), (problem(403, "forbidden"), 10, "refused"), (DOWN, 24, "in time")],
+    [(TAKEN, 5, "was changed"), (problem(403, "forbidden"), 5, "refused"), (DOWN, 24, "in time")],
 )
 async def test_a_holder_learns_of_a_loss_before_the_expiry(
     node: FakeNode, client: AsyncClient, response: httpx.Response, lost_after_s: int, reason: str
@@ -128,3 +129,54 @@ async def test_only_a_waiter_outlasts_an_outage(node: FakeNode, client: AsyncCli
     node.respond_with(TAKEN, *outage)
     async with client.lock("k") as lock:
         assert lock.fencing_token == VERSION
+
+
+@pytest.mark.parametrize("kind", ["refuses", "refuses slowly", "drops"])
+@pytest.mark.parametrize("ttl_s", [None, 15, 300])
+async def test_a_lock_outlasts_an_outage_of_half_its_ttl_whenever_that_begins(kind, ttl_s):
+    """A request that is dropped just before the end of the outage never gets a response."""
+    outage_s, options = (15, {}) if ttl_s is None else (ttl_s / 2, {"ttl_s": ttl_s})
+    began_at = float("inf")
+
+    class Transport(AsyncFakeTransport):
+        async def send(self, call, timeout_s, deadline_s):
+            is_outage = began_at <= now() < began_at + outage_s
+            delay_s = {"refuses": 0, "refuses slowly": 1.5, "drops": float("inf")}[kind] if is_outage else 0.1
+            await asyncio.sleep(min(delay_s, timeout_s))
+            if delay_s > timeout_s:
+                raise self._endpoint.response_error("no response in time")
+            self._handler.respond_with(DOWN if is_outage else COMMITTED)
+            return await super().send(call, timeout_s, deadline_s)
+
+    async with AsyncClient("http://node", transport=partial(Transport, FakeNode()), clock=now) as client:
+        for step in range(21):
+            async with client.lock("k", **options) as lock:
+                began_at = now() + outage_s / 3 * step / 20 - 0.11
+                await asyncio.sleep(3 * outage_s)
+                assert not lock.lost.is_set(), step
+
+
+async def test_a_waiter_does_not_read_the_key_for_each_renewal(node, monkeypatch):
+    """The holder renews ten times and then crashes. The waiter does not need the feed's late report of the expiry."""
+    monkeypatch.setattr(time, "time", now)
+    started_at = now()
+
+    def describe_key(renewed_at):
+        expires_at = datetime.fromtimestamp(renewed_at + 30, UTC).isoformat()
+        return {"key": "k", "version": VERSION, "media_type": "application/json", "expires_at": expires_at}
+
+    async def respond(request):
+        if request.url.path != "/changes":
+            return node(request)
+
+        wait_s = int(request.url.params["wait"])
+        is_renewed = wait_s and now() < started_at + 49
+        await asyncio.sleep(5 if is_renewed else wait_s)
+        changes = [describe_key(now()) | {"deleted": False, "size": 1, "cursor": "1"}] if is_renewed else []
+        return data_response(changes, cursor="1", more=False)
+
+    held = data_response([{"status": 200, "value": "other", **describe_key(now())}])
+    node.respond_with(TAKEN, held, data_response([failed_result("k", 404, "key-not-found")]), COMMITTED)
+    client = AsyncClient("http://node", transport=partial(AsyncFakeTransport, respond), clock=now)
+    async with client, client.lock("k"):
+        assert now() - started_at == pytest.approx(50 + 30, abs=1)
