@@ -4,11 +4,14 @@ import asyncio
 import os
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextvars import ContextVar
+from operator import itemgetter
 from typing import Any, Final
 
 import aiohttp
 from yarl import URL
 
+from kvcore.client._addresses import NEXT_ADDRESS_DELAY_S
 from kvcore.client._endpoint import (
     CHUNK_BYTES,
     CONNECT_TIMED_OUT,
@@ -18,11 +21,14 @@ from kvcore.client._endpoint import (
     reset_connection,
     split_upload,
 )
-from kvcore.client._responses import ReceivedResponse, decode_body
+from kvcore.client._failures import MAX_IDLE_S
+from kvcore.client._responses import ReceivedResponse, decode_body, may_be_local_outage
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
 
 _CONNECT_ERRORS: Final = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, aiohttp.ConnectionTimeoutError)
+_ADDRESS: Final = ContextVar[str]("kvcore_address")
+"""The IP address that the attempt of this task uses, or tries first. aiohttp does not show it to the caller."""
 
 
 class AiohttpTransport:
@@ -30,6 +36,7 @@ class AiohttpTransport:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
+        self._failures = endpoint.failures
         self._options: dict[str, Any] = {
             "allow_redirects": False,
             "skip_auto_headers": ("Content-Type",),
@@ -57,7 +64,10 @@ class AiohttpTransport:
 
         headers = {**self._endpoint.headers, **call.headers}
         body: Any = call.body
-        deadline_at = asyncio.get_running_loop().time() + deadline_s
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        deadline_at = started_at + deadline_s
+        _ADDRESS.set("")
 
         try:
             # This timer covers the upload, because aiohttp's `sock_read` starts only after the upload.
@@ -78,9 +88,18 @@ class AiohttpTransport:
                     # The head has arrived. From now on, `sock_read` limits each wait, and the timer only the total.
                     timer.reschedule(deadline_at)
                     content = decode_body(await response.read(), response.headers)
-                    return ReceivedResponse(response.status, response.headers, content, self._endpoint)
-        except (aiohttp.ClientError, OSError) as error:
-            raise _translate_error(self._endpoint, error) from None
+        except (aiohttp.ClientError, OSError, UnavailableError) as error:
+            if call.expects_response_within(timeout_s):
+                self._failures.record_silence(_ADDRESS.get())
+            raise error if isinstance(error, UnavailableError) else _translate_error(self._endpoint, error) from None
+        except asyncio.CancelledError:
+            if not call.is_long_poll:
+                self._failures.record_interruption(_ADDRESS.get(), loop.time() - started_at)
+            raise
+
+        received = ReceivedResponse(response.status, response.headers, content, self._endpoint)
+        self._failures.record_response(_ADDRESS.get(), is_outage=may_be_local_outage(received))
+        return received
 
     async def close(self) -> None:
         """Close the connections."""
@@ -88,12 +107,23 @@ class AiohttpTransport:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Remembers the transport and the socket of each request, which aiohttp does not show to a middleware."""
+    """Avoids the connections and the addresses that may be dead.
+
+    Attributes:
+        in_use: The transport and the socket of each request, which aiohttp does not show to a middleware.
+    """
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._pid = os.getpid()
-        super().__init__(limit=0, ssl=endpoint.ssl_context or True)
+        super().__init__(
+            limit=0,
+            ssl=endpoint.ssl_context or True,
+            keepalive_timeout=MAX_IDLE_S,
+            happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S,
+        )
         self.in_use: dict[aiohttp.ClientRequest, tuple[asyncio.Transport, Any]] = {}
+        self._failures = endpoint.failures
+        self._generations: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def __del__(self, *args: Any) -> None:
         # A forked process shares the selector of its parent. Closing a transport there would remove the socket from
@@ -102,10 +132,31 @@ class _Connector(aiohttp.TCPConnector):
             super().__del__(*args)
 
     async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        # aiohttp cannot close only its idle connections, so close each of them when it comes out of the pool.
         connection = await super().connect(req, *args, **kwargs)
+        while not self._is_current(connection):
+            if connection.transport:
+                connection.transport.abort()  # TLS would wait for the other side to confirm the close
+            connection.close()
+            connection = await super().connect(req, *args, **kwargs)
+
         if transport := connection.transport:
             self.in_use[req] = transport, transport.get_extra_info("socket")
+            address, *_ = transport.get_extra_info("peername") or ("",)
+            if _ADDRESS.get() not in ("", address):  # a later address has accepted the connection first
+                self._failures.avoid(_ADDRESS.get())
+            _ADDRESS.set(address)
         return connection
+
+    def _is_current(self, connection: aiohttp.connector.Connection) -> bool:
+        generation = self._failures.generation
+        return self._generations.setdefault(connection.protocol, generation) == generation
+
+    async def _resolve_host(self, *args: Any, **kwargs: Any) -> list[aiohttp.abc.ResolveResult]:
+        # A resolver could sort the addresses too, but aiohttp's cache would then rotate them.
+        found = self._failures.sort(await super()._resolve_host(*args, **kwargs), itemgetter("host"))
+        _ADDRESS.set(found[0]["host"] if found else "")
+        return found
 
 
 async def _open_session(endpoint: Endpoint) -> AsyncGenerator[aiohttp.ClientSession]:

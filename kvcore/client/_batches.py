@@ -104,9 +104,11 @@ class BatchSender(msgspec.Struct):
             if any(item.may_have_applied for item in failed):
                 window.open()
 
+            is_failover = any(isinstance(item.result, UnavailableError) and item.result.is_failover for item in failed)
+            failure = UnavailableError("some operations failed", outcome="not-applied", is_failover=is_failover)
             try:
                 # Pause before the next round. `pause` raises the error if no tries or no time are left.
-                yield from rounds.pause(UnavailableError("some operations failed", outcome="not-applied"))
+                yield from rounds.pause(failure)
                 yield from self._send(failed, self._build_call(failed, window))
             except KvcoreError as error:
                 # Give up. Each operation keeps the error from its last response.

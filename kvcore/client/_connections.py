@@ -9,7 +9,7 @@ from kvcore.client._endpoint import Endpoint
 from kvcore.client._per_process import PerProcess
 lazy from kvcore.client._aiohttp import AiohttpTransport
 lazy from kvcore.client._sockets import SocketTransport
-lazy from kvcore.client._urllib3 import connect_with_tls
+lazy from kvcore.client._urllib3 import start_tls
 
 _CLOSED: Final = "the client is closed: enter it again with `with` or `async with`, or create another one"
 
@@ -23,7 +23,7 @@ class Connections:
         # Import now what requests will need. If one thread forks while another imports, the child waits for ever.
         create = create_transport or SocketTransport
         if endpoint.ssl_context is not None or endpoint.headers["Accept-Encoding"] != "gzip":
-            _ = connect_with_tls
+            _ = start_tls
 
         self._dispatcher = PerProcess(lambda: Dispatcher(endpoint, create(endpoint), max_connections))
         self.is_closed = False

@@ -17,6 +17,7 @@ import msgspec
 
 from kvcore import __version__
 from kvcore.client._arguments import build_headers, to_str
+from kvcore.client._failures import Failures
 from kvcore.client._tls import get_default_context
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.system.environment import (
@@ -115,6 +116,7 @@ class Endpoint:
 
         self.base = _parse_node_url(to_str("url", url))
         self.url = self.base.origin + self.base.path
+        self.failures = Failures()
 
         self.headers = {"User-Agent": f"kvcore/{__version__}", "Accept-Encoding": "gzip"}
         self.headers |= build_headers({to_str("a header name", name).title(): text for name, text in headers.items()})

@@ -136,7 +136,6 @@ class Follower:
                 differences = yield from self._run_round(
                     self._options.retrier.with_retries(retries, is_urgent=True),
                     wait_s=0 if failures or self.age_s > 2 * _POLL_WAIT_S or self._is_expiry_due() else _POLL_WAIT_S,
-                    reconnect=failures > 0,
                 )
                 self._add_differences(differences)
                 failures = 0
@@ -162,10 +161,10 @@ class Follower:
             return False
         return expiry - moment.time <= timedelta(seconds=self.age_s)
 
-    def _run_round(self, retrier: Retrier, *, wait_s: int, reconnect: bool = False) -> Steps[list[Difference]]:
+    def _run_round(self, retrier: Retrier, *, wait_s: int) -> Steps[list[Difference]]:
         prefix = self._options.prefix
         self._next_asked = self._now()
-        moment = yield from catch_up(retrier, prefix, self._cursor, self._stage, 0, wait_s=wait_s, reconnect=reconnect)
+        moment = yield from catch_up(retrier, prefix, self._cursor, self._stage, 0, wait_s=wait_s)
 
         known_errors = self.copy.errors
         differences = self.copy.commit(moment)

@@ -29,7 +29,7 @@ from kvcore.client._near_memory import (
 from kvcore.client._outages import Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Retries, Steps, Wait, backoff_s
-from kvcore.client._watch import NEW_CONNECTION, build_changes_call
+from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
     AccessError,
     ConditionFailedError,
@@ -506,7 +506,7 @@ class NearCache:
 
             pause_s = 0.0
             try:
-                page = yield from self._poll(memory, feed, follower, wait_s, reconnect=failures > 0)
+                page = yield from self._poll(memory, feed, follower, wait_s)
                 failures = 0
                 has_more_keys = not page.more and (yield from self._refill(memory, feed))
                 wait_s = 0 if page.more or has_more_keys else _POLL_WAIT_S
@@ -562,9 +562,7 @@ class NearCache:
         else:
             memory.reset(feed)
 
-    def _poll(
-        self, memory: NearMemory, feed: PrefixFeed, follower: NearFollower, wait_s: int, *, reconnect: bool
-    ) -> Steps[ChangePage]:
+    def _poll(self, memory: NearMemory, feed: PrefixFeed, follower: NearFollower, wait_s: int) -> Steps[ChangePage]:
         """Request one page of the feed, apply its changes to the near cache, and return the page."""
         sent_at = self._clock()
         sent_at_unix_s = time.time()
@@ -573,7 +571,7 @@ class NearCache:
 
         call = build_changes_call(feed.prefix, cursor, values=False, wait_s=wait_s)
         # A poll never waits behind the other calls of the client.
-        headers = {"Cache-Control": "no-cache", **(NEW_CONNECTION if reconnect else {})}
+        headers = {"Cache-Control": "no-cache"}
         attempt = Attempt(replace(call, headers=headers, is_long_poll=True), _POLL.try_timeout_s, _POLL.deadline_s)
         response = yield attempt
         page = call.parse(response)

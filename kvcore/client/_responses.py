@@ -121,6 +121,18 @@ def is_foreign_outage(response: ReceivedResponse) -> bool:
     return response.status in _OUTAGE_STATUSES and _find_problem(response) is None
 
 
+def may_be_local_outage(response: ReceivedResponse) -> bool:
+    """Return True if a node cannot reach its servers, or a proxy its nodes.
+
+    New connections would not shorten a failover, and their handshakes would add to an overload.
+    """
+    if response.status < 502:
+        return False
+
+    problem = _find_problem(response)
+    return problem is None or (problem.type == "/problems/unavailable" and not problem.failover)
+
+
 def _find_problem(response: ReceivedResponse) -> Problem | None:
     """Return the problem in a response of kvcore. Some gateways send problems too, but with their own types."""
     if get_media_type(response) != "application/problem+json":

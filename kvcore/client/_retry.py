@@ -36,14 +36,17 @@ MAX_ATTEMPT_S: Final = 1e6
 """Sockets and timers refuse infinity, so no attempt waits longer than this."""
 _NODE_BYTES_PER_S: Final = 2 << 20
 """How fast a busy node checks and stores a large body. An earlier retry would only add to the node's work."""
+_AUTO_TRIES: Final = 4
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How often a client sends a request, and how long it waits.
 
-    `tries` is the maximum number of attempts. With None, the client tries until the deadline. Each attempt may take
-    `try_timeout_s` without receiving anything, and all of them, with the pauses between them, `deadline_s`. An attempt
-    with a body above 4 MiB gets one more second for each 2 MiB, within that deadline.
+    `tries` is the maximum number of attempts. With None, the client tries until the deadline. With "auto", it makes
+    four attempts, but starts to count again whenever the node says that it waits for a failover.
+
+    Each attempt may take `try_timeout_s` without receiving anything, and all of them, with the pauses between them,
+    `deadline_s`. An attempt with a body above 4 MiB gets one more second for each 2 MiB, within that deadline.
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
     random by up to half. If the node sends `Retry-After`, that time is added. No pause exceeds `max_delay_s`.
@@ -52,7 +55,7 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     have been applied. Later, the store could have forgotten that attempt.
     """
 
-    tries: int | None = 4
+    tries: int | Literal["auto"] | None = "auto"
     deadline_s: float = 30.0
     try_timeout_s: float = 10.0
     initial_delay_s: float = 0.1
@@ -61,11 +64,11 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def __post_init__(self) -> None:
         for name, number in msgspec.structs.asdict(self).items():
             convert = to_int if name == "tries" else to_float
-            if name != "tries" or number is not None:
+            if name != "tries" or number not in (None, "auto"):
                 msgspec.structs.force_setattr(self, name, convert(name, number))
 
         times_s = (self.deadline_s, self.try_timeout_s, self.initial_delay_s, self.max_delay_s)
-        if (self.tries is not None and self.tries < 1) or min(times_s) <= 0:
+        if (isinstance(self.tries, int) and self.tries < 1) or min(times_s) <= 0:
             raise SettingsError("tries must be at least 1, and every time must be greater than 0")
 
 
@@ -128,6 +131,10 @@ class Call[T](msgspec.Struct, frozen=True, kw_only=True):
     is_long_poll: bool = False
     join: Join | None = None
     window: RetryWindow | None = None
+
+    def expects_response_within(self, duration_s: float) -> bool:
+        """Return False if a healthy node may hold this long poll for longer."""
+        return not self.is_long_poll or duration_s > self.wait_s
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -254,10 +261,14 @@ class RetryState:
         if window is not None and self.may_have_applied:
             window.open()
 
-        self._failures += 1
+        # Starting again also keeps the pauses short, so that the call ends soon after the failover.
+        tries = self._retries.tries
+        starts_again = error.is_failover and not isinstance(tries, int)
+        self._failures = 1 if starts_again else self._failures + 1
+
         delay_s = backoff_s(self._retries, self._failures, error.retry_after_s)
         must_give_up = (
-            self._failures >= (self._retries.tries or math.inf)
+            self._failures >= (_AUTO_TRIES if tries == "auto" else tries or math.inf)
             or self._call.no_retry
             or (self.may_have_applied and not self._call.idempotent)
             or isinstance(error, VersionNotReachedError)  # the node has already waited

@@ -10,10 +10,9 @@ from collections.abc import Callable
 from datetime import datetime
 
 import msgspec
-from msgspec.structs import replace
 
 from kvcore.client._retry import Retrier, Steps
-from kvcore.client._watch import NEW_CONNECTION, build_changes_call
+from kvcore.client._watch import build_changes_call
 from kvcore.errors import CursorExpiredError, UnavailableError
 from kvcore.wire.changes import LISTING_SEPARATOR, ChangePage
 
@@ -33,19 +32,12 @@ class Moment(msgspec.Struct, frozen=True):
 
 
 def catch_up(
-    retrier: Retrier,
-    prefix: str,
-    cursor: str,
-    apply: ApplyPage,
-    behind_s: float,
-    *,
-    wait_s: int = 0,
-    reconnect: bool = False,
+    retrier: Retrier, prefix: str, cursor: str, apply: ApplyPage, behind_s: float, *, wait_s: int = 0
 ) -> Steps[Moment]:
     """Apply the changes after a cursor or "beginning", until the copy shows one moment.
 
     `behind_s` is the age of the cursor. Catching up may take that long, plus the deadline of a call. The first request
-    waits up to `wait_s` for a change. With `reconnect`, no request keeps its connection.
+    waits up to `wait_s` for a change.
 
     Raises:
         CursorExpiredError: the feed cannot continue without a gap.
@@ -55,7 +47,7 @@ def catch_up(
     all_pages = retrier.begin(call, extra_s=behind_s)
     while True:
         try:
-            page = yield from retrier.run(replace(call, headers=NEW_CONNECTION) if reconnect else call)
+            page = yield from retrier.run(call)
         except CursorExpiredError as error:
             raise error.with_message(
                 "cannot make a snapshot, because the store has failed over or was restored,"

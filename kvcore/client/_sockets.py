@@ -16,6 +16,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from time import monotonic
 from typing import Any, Final
 
+from kvcore.client._addresses import connect
 from kvcore.client._endpoint import (
     CHUNK_BYTES,
     CONNECT_TIMED_OUT,
@@ -25,10 +26,11 @@ from kvcore.client._endpoint import (
     reset_connection,
     split_upload,
 )
+from kvcore.client._failures import MAX_IDLE_S
 from kvcore.client._http11 import Response, format_head
-from kvcore.client._responses import ReceivedResponse, decode_body
+from kvcore.client._responses import ReceivedResponse, decode_body, may_be_local_outage
 from kvcore.client._retry import Call
-lazy from kvcore.client._urllib3 import connect_with_tls
+lazy from kvcore.client._urllib3 import start_tls
 
 _NO_CONTEXT: Final = nullcontext()
 _METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
@@ -39,9 +41,9 @@ class SocketTransport:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
+        self._failures = endpoint.failures
         self._prefix = endpoint.url if endpoint.is_forwarded else endpoint.base.path
         self._headers = {"Host": endpoint.base.host_header(), **endpoint.headers}
-        self._open_socket = _connect_plainly if endpoint.ssl_context is None else connect_with_tls
         self._idle: list[_Connection] = []
         self._polling: set[Any] = set()  # the sockets of the long polls
         self._polling_lock = threading.RLock()
@@ -54,9 +56,10 @@ class SocketTransport:
         Raises:
             UnavailableError: there is no response. `outcome` says whether the request may have been sent.
         """
-        deadline_at = monotonic() + deadline_s
+        started_at = monotonic()
+        deadline_at = started_at + deadline_s
         chunks = self._format_request(call)
-        connection = self._take_idle_connection() or self._connect(timeout_s)
+        connection = self._take_idle_connection(started_at) or self._connect(timeout_s)
         sock = connection.sock
         pid = os.getpid()
 
@@ -81,18 +84,19 @@ class SocketTransport:
             if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
                 reset_connection(sock.fileno())
             sock.close()
-            if isinstance(error, OSError):
-                raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
-            raise
 
-        if response.keeps_connection:
-            self._idle.append(connection)
-        else:
-            sock.close()
-        # If the transport was closed during the request, closing it again closes this connection too.
-        if self._is_closed:
-            self.close()
-        return ReceivedResponse(response.status, response.headers, body, self._endpoint)
+            if not isinstance(error, OSError):
+                if not call.is_long_poll:
+                    self._failures.record_interruption(connection.address, monotonic() - started_at)
+                raise
+            if call.expects_response_within(timeout_s):
+                self._failures.record_silence(connection.address)
+            raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
+
+        received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
+        self._failures.record_response(connection.address, is_outage=may_be_local_outage(received))
+        self._give_back(connection, is_reusable=response.keeps_connection)
+        return received
 
     def close(self) -> None:
         """Close the idle connections and end the long polls now. Close the others when their requests end."""
@@ -124,27 +128,52 @@ class SocketTransport:
         # A small body leaves in the same packet as the head. A second packet would wake the node twice.
         return [head + body] if len(body) <= CHUNK_BYTES else [head, *split_upload(body)]
 
-    def _take_idle_connection(self) -> _Connection | None:
+    def _take_idle_connection(self, now: float) -> _Connection | None:
         while True:
             try:
                 connection = self._idle.pop()
             except IndexError:
                 return None
 
-            if connection.is_reusable():
+            may_be_dead = connection.generation != self._failures.generation or now - connection.idle_since > MAX_IDLE_S
+            if not may_be_dead and connection.is_reusable():
                 return connection
             connection.sock.close()
 
+    def _give_back(self, connection: _Connection, *, is_reusable: bool) -> None:
+        if is_reusable:
+            connection.idle_since = monotonic()
+            self._idle.append(connection)
+        else:
+            connection.sock.close()
+
+        # If the transport was closed during the request, closing it again closes this connection too.
+        if self._is_closed:
+            self.close()
+
     def _connect(self, timeout_s: float) -> _Connection:
+        endpoint = self._endpoint
+        peer = endpoint.proxy or endpoint.base
+        timeout_s = get_connect_timeout_s(timeout_s)
+        address = ""
+
         try:
-            return _Connection(self._open_socket(self._endpoint, get_connect_timeout_s(timeout_s)))
+            sock, address = connect(peer.host, peer.port, timeout_s, self._failures)
+            if endpoint.ssl_context is not None:
+                sock = start_tls(endpoint, sock, timeout_s)
         except (OSError, ValueError) as error:
-            raise self._endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
+            if address:  # the handshake has failed
+                self._failures.record_silence(address)
+            raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
+        return _Connection(sock, address, self._failures.generation)
 
 
 class _Connection:
-    def __init__(self, sock: Any) -> None:
+    def __init__(self, sock: Any, address: str, generation: int) -> None:
         self.sock: socket.socket = sock
+        self.address = address
+        self.generation = generation
+        self.idle_since = 0.0
         self._socket_class = socket.socket
 
     def is_reusable(self) -> bool:
@@ -159,14 +188,6 @@ class _Connection:
         poll = select.poll()
         poll.register(self.sock, select.POLLIN)
         return not poll.poll(0)
-
-
-def _connect_plainly(endpoint: Endpoint, timeout_s: float) -> socket.socket:
-    peer = endpoint.proxy or endpoint.base
-    sock = socket.create_connection((peer.host, peer.port), timeout_s)
-    with suppress(OSError):  # the node may have closed the connection, which the request then finds
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return sock
 
 
 def _send_chunks(sock: socket.socket, chunks: list[bytes | memoryview], limit_next_wait: Callable[[], None]) -> None:

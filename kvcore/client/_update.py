@@ -7,7 +7,6 @@ and the store replies with the result of the first attempt. A new round at that 
 
 import inspect
 import random
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -43,7 +42,7 @@ class Updater:
     def __init__(self, retrier: Retrier, retries: Retries, clock: Callable[[], float]) -> None:
         # A caller cannot safely repeat an update whose outcome is unknown. So requests are retried until their
         # deadline, which outlasts the restart of a node. The default of four tries would end within a second.
-        self._retrier = retrier.with_retries(replace(retries, tries=sys.maxsize))
+        self._retrier = retrier.with_retries(replace(retries, tries=None))
         self._retries = retries
         self._clock = clock
         self._last_turns: PerProcess[dict[str, Future[None]]] = PerProcess(dict)

@@ -23,10 +23,14 @@ if not TYPE_CHECKING:
     HTTPSConnection = getattr(HTTPSConnection, "_baseclass", HTTPSConnection)
 
 
-def connect_with_tls(endpoint: Endpoint, timeout_s: float) -> Any:
-    """Return a socket to the node or its proxy, of which at least one needs TLS. Raises `OSError` or `ValueError`."""
+def start_tls(endpoint: Endpoint, sock: socket.socket, timeout_s: float) -> Any:
+    """Take over a socket to the node or its proxy, of which at least one needs TLS, and return the socket for requests.
+
+    Raises `OSError` or `ValueError`.
+    """
     connection = _build_connection(endpoint)
     connection.timeout = timeout_s
+    vars(connection)["_new_conn"] = lambda: sock  # urllib3 has no public way to use a socket that is connected already
     try:
         connection.connect()
     except BaseException as error:  # also an interrupt; raised again

@@ -1,8 +1,7 @@
 """Reading the change feed with long polling, without I/O."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from itertools import count
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,8 +13,6 @@ from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
 
 OnRetry = Callable[[UnavailableError], object]
-NEW_CONNECTION: Final = frozendict({"Connection": "close"})
-"""The headers for a poll after a failure, because a new connection can lead to another node."""
 
 
 def build_changes_call(
@@ -66,7 +63,6 @@ class Watch:
     def next_page(self, is_closed: Callable[[], bool]) -> Steps[ChangePage | None]:
         """Return the next page, however long the nodes are unavailable. Return None if the client was closed."""
         failures = count(1)
-        headers: Mapping[str, str] = {}
         while not (self._has_begun and is_closed()):
             self._has_begun = True
             wait_s = self._wait_s if self._caught_up else 0
@@ -74,13 +70,12 @@ class Watch:
 
             try:
                 timeout_s = min(self._retries.try_timeout_s + wait_s, MAX_ATTEMPT_S)
-                response = yield Attempt(replace(call, headers=headers, is_long_poll=True), timeout_s)
+                response = yield Attempt(replace(call, is_long_poll=True), timeout_s)
                 page = self._parse(call, response)
             except UnavailableError as error:
                 if is_closed():
                     break
                 self._caught_up = False
-                headers = NEW_CONNECTION
                 if self._on_retry:
                     self._on_retry(error.with_outcome("not-applied"))
                 yield backoff_s(self._retries, next(failures), error.retry_after_s)

@@ -50,11 +50,11 @@ export class Batch {
     const attempts = new Attempts(this.#transport.retries, this.#options.signal, window);
     const tooLarge: Item[] = [];
     let pending = chunk;
-    let retryAfterMs = 0;
+    let failure: UnavailableError | undefined;
     do {
       const sent = pending;
       const results = await this.#send(sent, attempts);
-      pending = [];
+      [pending, failure] = [[], undefined];
       for (const [index, item] of sent.entries()) {
         const result = results instanceof KvcoreError ? results : results[index];
         if (chunk.length > 1 && fitsSmallerRequest(result, result === results)) {
@@ -65,10 +65,10 @@ export class Batch {
         if (isRetryable(result, item.effect)) {
           window.recordFailure(result, item.effect);
           pending.push(item);
-          retryAfterMs = result.retryAfterMs;
+          if (!failure?.isFailover) failure = result;
         }
       }
-    } while (pending.length && (await attempts.pause(retryAfterMs)));
+    } while (failure && (await attempts.pause(failure)));
     const middle = Math.ceil(tooLarge.length / 2);
     for (const half of [tooLarge.slice(0, middle), tooLarge.slice(middle)]) {
       if (half.length) await this.#runChunk(half, window);

@@ -84,10 +84,13 @@ export class UnavailableError extends KvcoreError {
   override readonly name = "UnavailableError";
   /** The time in `Retry-After`, or 0. */
   readonly retryAfterMs: number;
+  /** The node only waits until the other servers have taken over from a lost one. That usually takes some seconds. */
+  readonly isFailover: boolean;
 
-  constructor(message: string, details: Details & { retryAfterMs?: number }) {
+  constructor(message: string, details: Details & { retryAfterMs?: number; isFailover?: boolean }) {
     super(message, details);
     this.retryAfterMs = details.retryAfterMs ?? 0;
+    this.isFailover = details.isFailover ?? false;
   }
 }
 
@@ -115,6 +118,7 @@ export interface Problem {
   status: number;
   detail: string;
   outcome?: Outcome;
+  failover?: boolean;
   version?: string;
   operations?: FailedCondition[];
 }
@@ -128,7 +132,7 @@ export function buildError(problem: Problem, retryAfterMs = 0): KvcoreError {
     return new RequestError(detail, { type, status, outcome: problem.outcome ?? "not-applied" });
   }
   const outcome = status < 500 ? "not-applied" : (problem.outcome ?? "unknown");
-  return new UnavailableError(detail, { type, status, outcome, retryAfterMs });
+  return new UnavailableError(detail, { type, status, outcome, retryAfterMs, isFailover: problem.failover === true });
 }
 
 export function isSuccess(status: number | undefined): boolean {

@@ -14,7 +14,14 @@ export type Effect = "read" | "idempotent" | "briefly-idempotent" | "unsafe";
 /** Half of the time for which the store keeps a short-lived result. The rest is for delays on the way. */
 const RETRY_WINDOW_MS = 300_000;
 
-const DEFAULTS: Retries = { tries: 4, deadlineMs: 30_000, tryTimeoutMs: 10_000, initialDelayMs: 100, maxDelayMs: 5000 };
+const AUTO_TRIES = 4;
+const DEFAULTS: Retries = {
+  tries: "auto",
+  deadlineMs: 30_000,
+  tryTimeoutMs: 10_000,
+  initialDelayMs: 100,
+  maxDelayMs: 5000,
+};
 
 /** Add the defaults. Throw TypeError if a setting is invalid. */
 export function resolveRetries(settings: Partial<Retries> = {}): Retries {
@@ -22,8 +29,10 @@ export function resolveRetries(settings: Partial<Retries> = {}): Retries {
   checkOptions(settings, ...names);
   const retries = { ...DEFAULTS };
   for (const name of names) {
-    const value = (retries[name] = settings[name] ?? DEFAULTS[name]);
+    const value = settings[name] ?? DEFAULTS[name];
+    if (value === DEFAULTS[name]) continue;
     if (typeof value !== "number" || !(value > 0)) throw new TypeError(`${name} must be a number greater than 0`);
+    retries[name] = value;
   }
   return retries;
 }
@@ -109,9 +118,13 @@ export class Attempts {
   }
 
   /** Wait until the next attempt is due. Return false at once if there must not be another. */
-  async pause(retryAfterMs: number): Promise<boolean> {
+  async pause({ retryAfterMs, isFailover }: UnavailableError): Promise<boolean> {
+    // Starting again also keeps the pauses short, so that the call ends soon after the failover.
+    const { tries } = this.#retries;
+    if (isFailover && !Number.isFinite(tries)) this.#failures = 0;
+
     const delayMs = getDelayMs(this.#retries, ++this.#failures, retryAfterMs);
-    if (this.#failures >= this.#retries.tries || delayMs >= this.remainingMs) return false;
+    if (this.#failures >= (tries === "auto" ? AUTO_TRIES : tries) || delayMs >= this.remainingMs) return false;
     await sleep(delayMs, this.signal);
     return true;
   }

@@ -2,6 +2,7 @@ import { isNextJsInterruption, isSuccess, isTemporary, KvcoreError, RequestError
 import { buildHeaders, checkOptions } from "./requests.js";
 import { getRetryAfterMs, type Reply } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, isRetryable, resolveRetries } from "./retry.js";
+import { type Route, Router } from "./routes.js";
 import type { ClientOptions, Retries } from "./types.js";
 import type { Bytes } from "./value.js";
 import { Semaphore, setAlarm } from "./waiting.js";
@@ -19,6 +20,11 @@ export interface Call<T> {
   parse(reply: Reply): T;
 }
 
+interface Exchange {
+  reply: Reply;
+  route: Route | undefined;
+}
+
 interface Slots {
   requests: Semaphore;
   lockWatches: Semaphore;
@@ -29,6 +35,7 @@ interface Slots {
 // Node.js opens a connection for each concurrent fetch, until it or the node has none left.
 const MAX_REQUESTS = 64;
 const MAX_LOCK_WATCHES = 50;
+const MIN_SILENCE_MS = 1000;
 // A busy node needs this long to check and store a large body. Sending it again too early would only add to its work.
 const LARGE_VALUE_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
@@ -36,7 +43,7 @@ const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
 // The codes or messages with which Node.js refuses to send a request, and what to do. A retry cannot help.
 const REFUSAL_HINTS: [RegExp, string][] = [
-  [/^UND_ERR_INVALID_ARG$/, "if you pass a dispatcher of undici, use the `fetch` of that same package"],
+  [/^UND_ERR_INVALID_ARG$/, "if you pass a dispatcher, take it from the latest undici, or use the `fetch` of its own package"],
   [/^UND_ERR_CLOSED$/, "do not close its dispatcher before the last call"],
   [/^ERR_ACCESS_DENIED$/, "start Node.js with --allow-net"],
   [/^bad port$/, "let the node listen on a port that fetch allows, such as 8000"],
@@ -45,7 +52,7 @@ const REFUSAL_HINTS: [RegExp, string][] = [
 const TLS_HINTS: [RegExp, string][] = [
   [/^UNABLE_TO_(VERIFY_LEAF|GET_ISSUER)|SELF_SIGNED_CERT/, "name the certificate of its CA in NODE_EXTRA_CA_CERTS"],
   [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "use a name or an address that is in its certificate"],
-  [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `fetch` with a client certificate that the node accepts"],
+  [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `dispatcher` with a client certificate that the node accepts"],
 ];
 
 /** Sends requests to one URL. */
@@ -54,14 +61,20 @@ export class Transport {
   readonly #url: string;
   readonly #headers: Record<string, string>;
   readonly #fetch: ClientOptions["fetch"];
+  /** Browsers manage their connections themselves, and so does a program with its own `fetch`. */
+  readonly #router: Router | undefined;
   #slots: Slots | undefined;
 
   constructor(url: string | URL, options: ClientOptions) {
-    checkOptions(options, "token", "retries", "fetch");
+    checkOptions(options, "token", "retries", "fetch", "dispatcher");
+    if (options.dispatcher && (options.fetch || !isNodeJs())) {
+      throw new TypeError("dispatcher works only in Node.js, and not together with fetch");
+    }
     this.retries = resolveRetries(options.retries);
     this.#url = parseUrl(url);
     this.#headers = buildHeaders({ Authorization: options.token ? `Bearer ${options.token}` : undefined });
     this.#fetch = options.fetch;
+    this.#router = !options.fetch && isNodeJs() ? new Router(this.#url, options.dispatcher) : undefined;
   }
 
   /**
@@ -92,7 +105,7 @@ export class Transport {
         if (!(error instanceof KvcoreError)) throw error;
         failure = coverAttempts(error, failure, effect);
         attempts.window.recordFailure(error, effect);
-        if (!isRetryable(error, effect) || !(await attempts.pause(error.retryAfterMs))) throw failure;
+        if (!isRetryable(error, effect) || !(await attempts.pause(error))) throw failure;
       }
     }
   }
@@ -118,15 +131,17 @@ export class Transport {
     const size = call.body?.length ?? 0;
     const bodyMs = size > LARGE_VALUE_BYTES ? size / NODE_BYTES_PER_MS : 0;
     const timeoutMs = Math.min(remainingMs, this.retries.tryTimeoutMs + (call.waitMs ?? 0) + bodyMs);
-    const reply = await this.#exchange(call, signal, timeoutMs);
+    const { reply, route } = await this.#exchange(call, signal, timeoutMs);
     try {
       return call.parse(reply);
     } catch (error) {
-      throw error instanceof KvcoreError ? this.#explain(error) : this.#buildForeignError(reply);
+      const failure = error instanceof KvcoreError ? this.#explain(error) : this.#buildForeignError(reply);
+      if (route && mayBeLocalOutage(failure)) this.#router?.leaveOutage(route);
+      throw failure;
     }
   }
 
-  async #exchange(call: Call<unknown>, signal: AbortSignal | undefined, timeoutMs: number): Promise<Reply> {
+  async #exchange(call: Call<unknown>, signal: AbortSignal | undefined, timeoutMs: number): Promise<Exchange> {
     const controller = new AbortController();
     const init: RequestInit = {
       method: call.method,
@@ -139,9 +154,16 @@ export class Transport {
       signal: controller.signal,
     };
     const cancel = setAlarm(timeoutMs, signal, () => controller.abort());
+    const startedAt = performance.now();
+    let route: Route | undefined;
     const receive = async () => {
+      const next = this.#router?.get();
+      route = next instanceof Promise ? await next : next;
+      if (route?.dispatcher) Object.assign(init, { dispatcher: route.dispatcher });
+
       const response = await (this.#fetch ?? fetch)(this.#url + call.target, init);
-      return { status: response.status, headers: response.headers, body: new Uint8Array(await response.arrayBuffer()) };
+      const body = new Uint8Array(await response.arrayBuffer());
+      return { reply: { status: response.status, headers: response.headers, body }, route };
     };
     try {
       return await new Promise((resolve, reject) => {
@@ -149,12 +171,17 @@ export class Transport {
         receive().then(resolve, reject);
       });
     } catch (error) {
+      const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
+      // A healthy node may hold a poll for longer than its caller waits, and callers abort for reasons of their own.
+      const waitMs = call.waitMs ?? 0;
+      const isSilent = signal?.aborted ? performance.now() - startedAt > waitMs + MIN_SILENCE_MS : timeoutMs > waitMs;
+      if (route && (controller.signal.aborted ? isSilent : cause?.code)) this.#router?.leave(route);
+
       signal?.throwIfAborted();
       if (isNextJsInterruption(error)) throw error;
       if (controller.signal.aborted) {
         throw new UnavailableError(`${this.#url} did not respond in time`, { outcome: "unknown" });
       }
-      const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
       const remedy = REFUSAL_HINTS.find(([pattern]) => pattern.test(cause?.code ?? cause?.message ?? ""))?.[1];
       if (remedy) {
         const message = `fetch refuses to send a request to ${this.#url}: ${cause?.message?.trim()}; ${remedy}`;
@@ -204,6 +231,12 @@ export class Transport {
     if (!isOutage) return new RequestError(message, { status, outcome });
     return new UnavailableError(message, { status, outcome, retryAfterMs: getRetryAfterMs(reply) });
   }
+}
+
+/** Return true if a node cannot reach its servers, or a proxy its nodes. New connections would add to an overload. */
+function mayBeLocalOutage(error: KvcoreError): boolean {
+  if (!(error instanceof UnavailableError) || error.isFailover) return false;
+  return error.type === "/problems/unavailable" || (error.type === undefined && error.status! >= 502);
 }
 
 /** Other runtimes imitate `process`, but have their own user agent. */

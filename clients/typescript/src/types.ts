@@ -1,20 +1,26 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 import type { KvcoreError } from "./errors.js";
+import type { Dispatcher } from "./routes.js";
 import type { Value } from "./value.js";
 
 export interface ClientOptions {
   /** Sent with each request. It does not appear in errors. */
   token?: string | undefined;
   retries?: Partial<Retries> | undefined;
-  /** Replaces the global `fetch`, for example to use a proxy or to add headers. */
+  /** In Node.js, a dispatcher of undici, such as an `Agent` with a client certificate. Default: the global one. */
+  dispatcher?: Dispatcher | undefined;
+  /** Replaces the global `fetch`, for example to add headers. It must then avoid dead connections by itself. */
   fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
 }
 
 /** How often the client sends a request, and how long it waits. */
 export interface Retries {
-  /** The maximum number of attempts. Default: 4. */
-  tries: number;
+  /**
+   * The maximum number of attempts. With the default, "auto", the client makes four attempts, but starts to count again
+   * whenever the node says that it waits for a failover.
+   */
+  tries: number | "auto";
   /** The time for all attempts of a request, with the pauses. Default: 30,000. */
   deadlineMs: number;
   /** The time for one attempt. Default: 10,000. */
@@ -134,7 +140,10 @@ export interface WatchOptions extends ChangesOptions {
 }
 
 export interface LockOptions {
-  /** The lock expires this whole number of seconds after its last renewal. Default: 15. */
+  /**
+   * The lock expires this whole number of seconds after its last renewal. It outlasts an outage of half that time.
+   * Default: 30.
+   */
   ttlSeconds?: number | undefined;
   /** How long to wait for the lock. 0 tries once. Default: no limit. */
   timeoutMs?: number | undefined;

@@ -447,3 +447,31 @@ test("a network error is retried although Next.js has given it a digest", async 
   await expect(failing.get("a")).rejects.toThrow(UnavailableError);
   expect(fetch).toHaveBeenCalledTimes(4);
 });
+
+describe("a failover", () => {
+  const problem = { ...buildProblem(503, "unavailable", "not-applied"), failover: true };
+  const failover = respond(503, JSON.stringify(problem), { "Content-Type": "application/problem+json" });
+  const inBatch = respond(200, JSON.stringify({ data: [{ status: 503, key: "k", problem }] }));
+
+  test.each(Object.entries(WRITES))("does not fail %s", async (name, write) => {
+    const faults = [name.endsWith("batch") ? inBatch : failover, notApplied, notApplied];
+    const proxy = await startProxy([...faults, ...faults, ...faults]);
+    await write(proxy.client, newKey());
+    expect(proxy.requests.length).toBe(10);
+  });
+
+  test("extends neither explicit tries nor the deadline", async () => {
+    const counted = await startProxy(Array(9).fill(failover), { retries: { tries: 4 } });
+    await expect(counted.client.increment("k")).rejects.toMatchObject({ isFailover: true, outcome: "not-applied" });
+    expect(counted.requests.length).toBe(4);
+
+    const timed = await startProxy(Array(1000).fill(failover), { retries: { deadlineMs: 500, initialDelayMs: 20 } });
+    await expect(timed.client.increment("k")).rejects.toThrow(UnavailableError);
+  });
+
+  test("that turns into another outage ends after three more attempts", async () => {
+    const proxy = await startProxy([failover, ...Array(9).fill(notApplied)]);
+    await expect(proxy.client.increment("k")).rejects.toMatchObject({ isFailover: false });
+    expect(proxy.requests.length).toBe(4);
+  });
+});

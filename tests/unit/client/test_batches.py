@@ -6,7 +6,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Delete, Get, Put, Retries
+from kvcore.client import Delete, Get, Put
 from kvcore.errors import ConditionFailedError, ForbiddenError, RequestError, UnavailableError, ValueTooLargeError
 from tests.support.fake_node import (
     VERSION,
@@ -135,7 +135,7 @@ def test_results_survive_a_later_request_that_fails(node: FakeNode, client: Any)
         node.respond_with(invalid)
         with pytest.raises(error):
             client.batch(operations, max_operations=1)
-    assert len(node.requests) == 1 + Retries().tries
+    assert len(node.requests) == 1 + 4
     node.requests.clear()
     node.respond_with(store_all, problem(403, "forbidden"))
     stored, refused, unsent = client.batch(operations, max_operations=1)

@@ -22,6 +22,7 @@ from tests.support.fake_node import (
     FakeNode,
     ScriptedResponse,
     data_response,
+    failed_result,
     problem,
     value_response,
     write_response,
@@ -306,3 +307,56 @@ def test_without_a_number_of_tries_a_call_is_retried_until_its_deadline(
         with pytest.raises(UnavailableError):
             connect(retries=retries).get("k")
         assert min_s < clock() <= max_s
+
+
+DOWN = problem(503, "unavailable", {"retry-after": "1"}, outcome="not-applied")
+FAILOVER = problem(503, "unavailable", {"retry-after": "1"}, outcome="not-applied", failover=True)
+
+
+@pytest.mark.parametrize("retries", [None, Retries(deadline_s=20), Retries(tries=None)])
+def test_a_call_outlasts_a_failover(node, connect, clock, retries):
+    """Other failures come in between, such as those of the lost node. The pauses stay short."""
+    node.respond_with(*[FAILOVER, FAILOVER, DOWN] * 5, write_response())
+    assert connect(retries=retries).put("k", 1, if_absent=True).version == VERSION
+    assert max(clock.slept_s) <= 1.2
+
+
+def test_the_operations_of_a_batch_outlast_a_failover(node, client):
+    refused = data_response([failed_result("k", 503, "unavailable", outcome="not-applied", failover=True)])
+    node.respond_with(*[refused] * 10, data_response([failed_result("k", 404, "key-not-found")]))
+    assert client.batch([Get("k")], from_store=True) == [None]
+
+
+def test_a_failover_that_does_not_end_fails_at_the_deadline(node, client, clock):
+    node.respond_with(FAILOVER)
+    with pytest.raises(UnavailableError) as raised:
+        client.increment("k")
+    assert raised.value.is_failover
+    assert 28 < clock() < 30
+
+
+@pytest.mark.parametrize("failure", [DOWN, httpx.ConnectError("refused")])
+@pytest.mark.parametrize("before", [[], [FAILOVER]])
+def test_another_outage_still_ends_a_call_after_four_attempts(node, client, before, failure):
+    node.respond_with(*before, failure)
+    with pytest.raises(UnavailableError) as raised:
+        client.increment("k")
+    assert not raised.value.is_failover
+    assert len(node.requests) == 4
+
+
+def test_a_failover_extends_no_limit_that_the_caller_has_chosen(node, connect, clock):
+    node.respond_with(FAILOVER)
+    with pytest.raises(UnavailableError):
+        connect(retries=Retries(tries=4)).increment("k")
+    assert len(node.requests) == 4
+
+    started_at = clock()
+    with pytest.raises(UnavailableError):
+        connect().with_time_budget(5).increment("k")
+    assert clock() - started_at < 5
+
+    node.requests.clear()
+    with pytest.raises(UnavailableError):
+        connect().with_time_budget(5, has_fallback=True).increment("k")
+    assert len(node.requests) == 1

@@ -49,7 +49,7 @@ def test_pages_say_at_once_that_the_watch_has_caught_up(client: Any, node: FakeN
 
 
 def test_a_watch_outlasts_any_outage(client: Any, node: FakeNode, clock: Clock) -> None:
-    """It tries new connections, with pauses that grow to a limit and are short again after a success."""
+    """Its pauses grow to a limit, and are short again after a success."""
     refused = httpx.ConnectError("")
     outage = [problem(503, "draining"), *map(httpx.Response, (200, 404, 408, 429, 502))] * 10
     node.respond_with(changes_response("1"), *outage, changes_response("2"), refused, changes_response("3", "a"))
@@ -57,7 +57,6 @@ def test_a_watch_outlasts_any_outage(client: Any, node: FakeNode, clock: Clock) 
     assert next(client.watch(on_retry=errors.append)).key == "a"
     assert len(errors) == 61
     assert max(clock.slept_s) == 5
-    assert node.last_request.headers["connection"] == "close"
     assert clock.slept_s[-1] <= 0.1
 
 
