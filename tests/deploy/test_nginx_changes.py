@@ -170,3 +170,22 @@ def test_a_write_that_looks_like_the_feed_is_not_repeated() -> None:
         running_proxy(first.address, second.address) as proxy,
     ):
         assert send_raw(proxy.port, request_head(b"DELETE /kv/../changes HTTP/1.1")).problem == "unavailable"
+
+
+def test_polls_avoid_a_node_that_hangs():
+    """Its kernel still accepts connections, and the client gives a poll up long before NGINX does."""
+    with (
+        running_node({"profile": "memory"}) as hanging,
+        FakeNode() as first,
+        FakeNode() as second,
+        running_proxy(hanging.address, first.address, second.address) as proxy,
+    ):
+        hanging.pause()
+        timeouts = 0
+        for _ in range(12):
+            try:
+                httpx.get(f"{proxy.url}/changes?wait=1", timeout=2, trust_env=False).raise_for_status()
+            except httpx.TimeoutException:
+                timeouts += 1
+        hanging.resume()
+    assert timeouts == 1

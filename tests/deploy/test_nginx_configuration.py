@@ -65,7 +65,7 @@ def test_nginx_leaves_a_node_before_it_stops() -> None:
     profile = tomllib.loads((ROOT / "kvcore/config/profiles/production.toml").read_text(encoding="utf-8"))
     upstream = render(Proxy(nodes=("127.0.0.1:8000",))).partition("upstream kvcore")[2].partition("geo ")[0]
     times = [int(time) for time in re.findall(r"(?:keepalive_timeout +|fail_timeout=)(\d+)s", upstream)]
-    assert len(times) == 6
+    assert len(times) == 7
     assert max(times) < profile["http"]["drain_s"]
 
 
