@@ -16,6 +16,7 @@ FOLDERS: Final = (
     "kvcore/http/static/console",
     "scripts/codemirror",
     "tests/api/typescript",
+    "tests/consistency/machines/programs",
     "tests/plugins/resp/programs",
 )
 ADDED_RULES: Final = ("eqeqeq", "no-eval", "no-self-compare", "no-sparse-arrays", "no-throw-literal", "no-undef")

@@ -41,15 +41,15 @@ def _require_node() -> None:
         skip_or_fail(f"the TypeScript client needs Node.js {declared}, but this is {version} (nvm install node)")
 
 
-def copy_sources(path: str, destination: Path) -> Path:
+def copy_sources(path: str | Path, destination: Path) -> Path:
     """Copy a folder of the repository as a new clone would have it."""
     shutil.copytree(_ROOT / path, destination, ignore=shutil.ignore_patterns("node_modules", "dist"))
     return destination
 
 
-def install_client(application: Path) -> Path:
+def install_client(application: Path, sources: str | Path = "clients/typescript") -> Path:
     """Pack the client and install it in an application. Return the folder of its modules."""
-    client = copy_sources("clients/typescript", application.with_name(f"{application.name}-client"))
+    client = copy_sources(sources, application.with_name(f"{application.name}-client"))
     run("npm pack", client)
     run(f"npm install --no-save --ignore-scripts {client}/kvcore-*.tgz", application)
     return application / "node_modules" / "kvcore" / "dist"

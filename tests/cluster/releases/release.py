@@ -17,8 +17,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.7.0"
-PREVIOUS_COMMIT: Final = "4662226c5aabe41c2ff7ee0e4e474425d9b36124"
+PREVIOUS_VERSION: Final = "0.8.0"
+PREVIOUS_COMMIT: Final = "20ea2d237f936858deef9ebe3fba47c369cf41cb"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from deploy.servers import Database, NodeProcess, RabbitCluster, RedisServers, ServerProcess, Service
+from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 from deploy.servers.production import connection_settings, migrate
 from tests.consistency.machines.network import Namespace, namespace
@@ -31,6 +32,7 @@ class Machine:
     sentinel: ServerProcess
     node: NodeProcess
     worker: NodeProcess
+    resp_port: int
     network: Namespace | None = None
     losses: int = 0
 
@@ -43,7 +45,8 @@ class Machine:
         """Make the processes start in this network."""
         self.network = network
         cluster_port = int(self.broker._environment["RABBITMQ_DIST_PORT"])
-        network.connect([cluster_port, *(process.port for process in self.processes)], client_port=self.node.port)
+        ports = [cluster_port, self.resp_port, *(process.port for process in self.processes)]
+        network.connect(ports, client_port=self.node.port)
         for process in self.processes:
             process._command[:0] = network.enter
 
@@ -75,23 +78,36 @@ class Machine:
 class Machines:
     """Three machines on these servers, which need not run yet. Nodes use any broker, and a worker that of its machine.
 
-    `name` is the Redis namespace and the prefix of the queues.
+    `name` is the Redis namespace and the prefix of the queues. `settings` are further ones of all processes.
     """
 
-    def __init__(self, redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str) -> None:
+    def __init__(
+        self, redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str, settings=frozendict()
+    ) -> None:
         self.redis, self.rabbit, self.database = redis, rabbit, database
         self._name, self._queue = name, f"{name}.writes"
-        settings = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
-        self.service = Service(settings, nodes=3, workers=3, flags=self._choose_broker)
+        servers = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
+        self._resp_ports = [free_port() for _ in range(3)]
+        self.service = Service(servers | dict(settings), nodes=3, workers=3, flags=self._build_flags)
 
         caches = (redis.master, *redis.replicas)
-        parts = zip(rabbit.nodes, caches, redis.sentinels, self.service.nodes, self.service.workers, strict=True)
+        parts = zip(
+            rabbit.nodes,
+            caches,
+            redis.sentinels,
+            self.service.nodes,
+            self.service.workers,
+            self._resp_ports,
+            strict=True,
+        )
         self.all = [Machine(f"machine {number}", *processes) for number, processes in enumerate(parts, 1)]
 
-    def _choose_broker(self, process: str) -> list[str]:
+    def _build_flags(self, process: str) -> list[str]:
         kind, _, number = process.partition("-")
         own_broker = json.dumps([self.rabbit.hosts[int(number) - 1]])
-        return [f"--set=queue.rabbitmq.hosts={own_broker}"] if kind == "worker" else []
+        if kind == "worker":
+            return [f"--set=queue.rabbitmq.hosts={own_broker}"]
+        return [f"--set=plugins.resp.port={self._resp_ports[int(number) - 1]}"]
 
     @property
     def processes(self) -> tuple[ServerProcess, ...]:

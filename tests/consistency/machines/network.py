@@ -34,8 +34,11 @@ ip rule delete priority 0
 
 
 def _unshare_command() -> list[str]:
-    """Return the command that runs a program in a new network namespace, with the right to configure it."""
-    return ["unshare", "--net", *(() if os.geteuid() == 0 else ("--map-current-user", "--keep-caps"))]
+    """Return the command that runs a program in a new network namespace, with the right to configure it.
+
+    The program gets its own mounts too, so that it can replace `/etc/hosts`.
+    """
+    return ["unshare", "--net", "--mount", *(() if os.geteuid() == 0 else ("--map-current-user", "--keep-caps"))]
 
 
 def can_create_namespaces() -> bool:
@@ -67,10 +70,12 @@ class Namespace:
 
     Attributes:
         enter: The command that runs a program in this network.
+        address: The machine's own address, which only the hub can reach.
     """
 
     def __init__(self, number: int, pid: int) -> None:
         self.enter = ["nsenter", f"--net=/proc/{pid}/ns/net"]
+        self.address = f"10.0.{number}.2"
         self._number, self._pid = number, pid
         self._cable = f"machine{number}"
 
@@ -105,6 +110,18 @@ class Namespace:
     def heal(self) -> None:
         """Undo `cut`."""
         self._change_cut("delete")
+
+    def unplug(self) -> None:
+        """Drop the packets of clients too, which `cut` spares."""
+        self._change_plug("add")
+
+    def plug_in(self) -> None:
+        """Undo `unplug`."""
+        self._change_plug("delete")
+
+    def _change_plug(self, verb: str) -> None:
+        _run([], f"ip rule {verb} priority 5 iif {self._cable} ipproto tcp blackhole")
+        _run(self.enter, f"ip rule {verb} priority 5 iif hub ipproto tcp blackhole")
 
     def _change_cut(self, verb: str) -> None:
         _run([], f"ip rule {verb} priority 20 iif {self._cable} to 127.0.0.1 blackhole")

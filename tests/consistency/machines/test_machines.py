@@ -13,9 +13,11 @@ from kvcore.errors import UnavailableError
 from tests.consistency.machines.cluster import Fault
 from tests.consistency.machines.network import can_create_namespaces
 from tests.consistency.machines.sales import IMPATIENT, PATIENT
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool, required
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
+
+PROGRAMS = "tests.consistency.machines.programs"
 
 
 def test_transactions_and_listings_work_while_a_dead_machine_stays_away(machines):
@@ -51,14 +53,14 @@ def test_a_decrement_sees_a_queued_put_while_the_queue_has_no_leader(machines):
         assert client.increment("stock", -1).json() == 99
 
 
-def check_losses(fault, *arguments):
+def check_losses(fault, *arguments, module="tests.consistency.machines"):
     """Run the command, which has servers of its own, and fail if it finds a violation."""
     for kind in (RedisServers, RabbitCluster, database_class()):
         required(kind.check_installed)
-    if fault == "cut" and not can_create_namespaces():
+    if (fault == "cut" or module == PROGRAMS) and not can_create_namespaces():
         pytest.skip("needs iproute2, and the right to create network namespaces, which most containers lack")
 
-    command = [sys.executable, "-m", "tests.consistency.machines", "--faults", fault, *arguments]
+    command = [sys.executable, "-m", module, "--faults", fault, *arguments]
     assert subprocess.run(command, cwd=Path(__file__).parents[3], check=False).returncode == 0
 
 
@@ -82,3 +84,22 @@ def test_with_default_timeouts(arguments):
     if "--database" in arguments:
         required(ReplicatedPostgres.check_installed)
     check_losses(*arguments, "--default-timeouts", "--max-outage", "45")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "kill --rounds 2",
+        "pause --rounds 2",
+        "cut --rounds 1 --tls",
+        "isolate --rounds 1",
+        "upgrade --rounds 1 --old-machines 3",
+        pytest.param("upgrade --rounds 1 --old-machines 3 --old-clients", marks=pytest.mark.nightly),
+        pytest.param("kill pause cut --rounds 2 --tls", marks=pytest.mark.nightly),
+    ],
+)
+def test_programs_notice_only_a_pause(arguments):
+    """No call fails, no lock is lost, and no increment is lost or doubled."""
+    require_tool("npm")
+    check_losses(*arguments.split(), module=PROGRAMS)
