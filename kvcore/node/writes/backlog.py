@@ -17,6 +17,7 @@ The cache must be asked before the store is read. Otherwise a worker could store
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 from typing import Final
@@ -44,6 +45,9 @@ _WAIT_SHARE: Final = 0.75
 """The wait for the workers, as a share of `limits.write_deadline_s`. It outlasts a worker's call to a hanging cache."""
 _MAX_RANGES: Final = 2000
 """One caller must not fill the waiting list of the cache, for example with the prefixes of all watchers."""
+_MAX_FAILOVER_S: Final = 25.0
+"""A longer wait is no failover. Clients then fail as in any outage, and try another machine if they know one."""
+_QUIET_S: Final = 5.0
 _CHECK_INTERVAL_S: Final = 0.5
 _SWEEP_INTERVAL_S: Final = 10.0
 
@@ -82,6 +86,7 @@ class Backlog:
         self._drain = None if queue is None else QueueDrain(queue, clock)
         self._direct_writer = direct_writer
         self._now_s = asyncio.get_running_loop().time
+        self._waiting_since = self._waited_at = -math.inf
 
         self.inherited: InheritedPins | None = None
         if queue is not None and self._pins is not None and self._pins.inherited is not None:
@@ -173,7 +178,7 @@ class Backlog:
         """Wait until the workers have stored all writes that were acknowledged before this call.
 
         A node whose cache pins needs the workers only while that cache fails over or has a gap. So unless the store is
-        down, its error has `is_failover`, and clients keep trying.
+        down, its errors have `is_failover` for a while, and clients keep trying.
         """
         if self._drain is None:
             return
@@ -182,7 +187,13 @@ class Backlog:
         if self._cache.store_probe.is_down:
             raise UnavailableError(f"the store is down, and {reason}", outcome="not-applied")
 
-        is_failover = self._pins is not None
+        # Each attempt of a client follows soon after the last one. A later request belongs to another outage.
+        started_at = self._now_s()
+        if started_at > self._waited_at + _QUIET_S:
+            self._waiting_since = started_at
+        self._waited_at = started_at + self._wait_s
+        is_failover = self._pins is not None and started_at < self._waiting_since + _MAX_FAILOVER_S
+
         try:
             async with asyncio.timeout(self._wait_s):
                 await self._drain.wait()
@@ -197,6 +208,7 @@ class Backlog:
         except UnavailableError as error:
             message = f"{reason}: the queue cannot say whether the workers have stored them: {error}"
             raise UnavailableError(message, outcome="not-applied", is_failover=is_failover) from error
+        self._waited_at = -math.inf
 
     # --- in the background --------------------------------------------------------------------------------------------
 

@@ -42,8 +42,8 @@ class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     outage_wait_s: Annotated[
         Annotated[float, Meta(ge=0, le=3600)] | None,
         Meta(
-            description="Commands wait until this time after an outage began. 0: never. The default is 10, or 20 while"
-            " the node waits for a failover of the cache."
+            description="Commands wait until this time after an outage began. 0: never. Without it, they wait 10 seconds,"
+            " or 20 while the node waits for a failover of the cache."
         ),
     ] = None
     scripts: Annotated[

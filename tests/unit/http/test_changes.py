@@ -245,7 +245,9 @@ async def test_waiting_watchers_share_a_read_and_have_their_own_limit(harness: F
     start = await harness.current_cursor()
     pages = asyncio.gather(*(harness.page(after=start, prefix=prefix, wait=5) for prefix in "ab" * 50))
     await harness.wait_for_watchers(100)
-    assert (await harness.page())["type"] == "/problems/overloaded"
+    refusal = await harness.client.get("/changes")
+    assert refusal.json()["type"] == "/problems/overloaded"
+    assert refusal.headers["connection"] == "close"
     assert (await harness.client.get("/keys")).status_code == 200
     await harness.write("a1")
     await harness.wait_for_watchers(50)

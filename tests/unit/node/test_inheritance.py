@@ -208,3 +208,22 @@ async def test_an_error_says_whether_the_node_only_waits_for_a_failover(cluster,
     with pytest.raises(UnavailableError) as raised:
         await increment(cluster.service)
     assert (b'"failover":true' in problem_response(raised.value).body) == is_failover
+
+
+async def test_a_long_wait_is_no_failover(cluster):
+    """Perhaps only this machine has lost the cache and the queue. An outage after a quiet time is a new one."""
+    cluster.fail(cache="before", queue="before")
+
+    async def fail_increment():
+        with pytest.raises(UnavailableError) as raised:
+            await increment(cluster.service)
+        return raised.value
+
+    now_s = asyncio.get_running_loop().time
+    started_at = now_s()
+    while (await fail_increment()).is_failover and now_s() < started_at + 60:
+        await asyncio.sleep(1)
+    assert now_s() - started_at == pytest.approx(26, abs=2)
+
+    await asyncio.sleep(10)
+    assert (await fail_increment()).is_failover
