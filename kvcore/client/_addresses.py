@@ -3,11 +3,13 @@
 import os
 import selectors
 import socket
+import sys
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
+lazy import ctypes
 
 from kvcore.client._failures import Failures
 
@@ -48,7 +50,7 @@ def connect(host: str, port: int, timeout_s: float, failures: Failures) -> tuple
                 if not code:
                     sock.settimeout(timeout_s)
                     return sock, pending.pop(sock)
-                last_error = OSError(code, os.strerror(code))
+                last_error = _build_error(code)
                 failures.avoid(pending.pop(sock))
                 sock.close()
         raise last_error
@@ -77,3 +79,9 @@ def _wait_for_any(sockets: Iterable[socket.socket], timeout_s: float) -> list[An
         for sock in sockets:
             selector.register(sock, selectors.EVENT_WRITE)
         return [key.fileobj for key, _ in selector.select(timeout_s)]
+
+
+def _build_error(code: int) -> OSError:
+    if sys.platform == "win32":  # `os.strerror` lacks the codes of its sockets
+        return ctypes.WinError(code)
+    return OSError(code, os.strerror(code))

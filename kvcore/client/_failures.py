@@ -7,8 +7,9 @@ the next one. So after a failure, the client uses none of its present connection
 A new connection tries the failed address last. It is not enough to take the first address that accepts the connection,
 because the kernel of a machine whose processes hang still does so.
 
-A machine that is cut off from the other servers, but not from its clients, responds with 503. So the client leaves it
-too. But all machines respond like that while the database is down, so the client does this only every few seconds.
+Other failures only raise a *doubt*, because all addresses may have them. A machine that is cut off from the other
+servers responds with 503, but so does every machine while the database is down. And a healthy machine can miss a very
+short timeout. So after a doubt, the client leaves its connections at most every few seconds.
 """
 
 import math
@@ -18,19 +19,18 @@ from typing import Final, NamedTuple
 
 MAX_IDLE_S: Final = 15.0
 """A connection that has been idle for longer is not used again, because a firewall may have forgotten it."""
-_MIN_SILENCE_S: Final = 1.0
+_MIN_TIMEOUT_S: Final = 0.2
+"""A shorter timeout, such as the rest of a time budget, only raises a doubt."""
+_MIN_INTERRUPTION_S: Final = 1.0
 """An earlier interruption says nothing about the connection. Web frameworks cancel a call whenever a visitor leaves."""
-_OUTAGE_INTERVAL_S: Final = 5.0
+_DOUBT_INTERVAL_S: Final = 5.0
+_SILENCE_COUNTS_S: Final = 30.0
+"""For this time, a silent address comes after the doubtful ones. Later, its machine may well be back."""
 
 
 class _Failure(NamedTuple):
-    """The last failure of an address. An address with a lower one is tried earlier."""
-
     is_silent: bool
     at: float
-
-
-_NO_FAILURE: Final = _Failure(is_silent=False, at=-math.inf)
 
 
 class Failures:
@@ -43,29 +43,27 @@ class Failures:
     def __init__(self) -> None:
         self.generation = 0
         self._by_address: dict[str, _Failure] = {}
-        self._left_outage_at = -math.inf
+        self._next_doubt_at = -math.inf
 
     def record_response(self, address: str, *, is_outage: bool) -> None:
         """Note a response. `is_outage`: another machine might have served the request."""
-        if not is_outage:
+        if is_outage:
+            self._record_doubt(address)
+        else:
             self._by_address.pop(address, None)
-            return
 
-        now = monotonic()
-        self._by_address[address] = _Failure(is_silent=False, at=now)
-        if now - self._left_outage_at >= _OUTAGE_INTERVAL_S:
-            self._left_outage_at = now
+    def record_silence(self, address: str, timeout_s: float) -> None:
+        """Note that an attempt with this timeout has timed out, or that its connection has broken."""
+        if timeout_s < _MIN_TIMEOUT_S:
+            self._record_doubt(address)
+        else:
+            self.avoid(address)
             self.generation += 1
-
-    def record_silence(self, address: str) -> None:
-        """Note a timeout or a broken connection."""
-        self.avoid(address)
-        self.generation += 1
 
     def record_interruption(self, address: str, elapsed_s: float) -> None:
         """Note that a caller has stopped waiting for a response, for example with `asyncio.timeout`."""
-        if elapsed_s > _MIN_SILENCE_S:
-            self.record_silence(address)
+        if elapsed_s > _MIN_INTERRUPTION_S:
+            self.record_silence(address, elapsed_s)
 
     def avoid(self, address: str) -> None:
         """Let new connections try an address last."""
@@ -73,4 +71,17 @@ class Failures:
 
     def sort[T](self, items: Iterable[T], get_address: Callable[[T], str]) -> list[T]:
         """Return items in the order in which a new connection should try their addresses."""
-        return sorted(items, key=lambda item: self._by_address.get(get_address(item), _NO_FAILURE))
+        now = monotonic()
+
+        def rank(item: T) -> tuple[bool, float]:
+            is_silent, at = self._by_address.get(get_address(item), (False, -math.inf))
+            return is_silent and now - at < _SILENCE_COUNTS_S, at
+
+        return sorted(items, key=rank)
+
+    def _record_doubt(self, address: str) -> None:
+        now = monotonic()
+        self._by_address[address] = _Failure(is_silent=False, at=now)
+        if now >= self._next_doubt_at:
+            self._next_doubt_at = now + _DOUBT_INTERVAL_S
+            self.generation += 1

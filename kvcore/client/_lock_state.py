@@ -235,7 +235,7 @@ class LockState:
                 # The feed also reports other keys that begin with the name of the lock.
                 for change in page.changes:
                     if change.key == self.name:
-                        # Without an expiry, the key was deleted, or is one of which the caller must warn.
+                        # Without an expiry, the key was deleted or never expires, so read it now.
                         expires_in_s = _seconds_until(change.expires_at) if change.expires_at else 0
                         wake_at = min(self._clock() + expires_in_s, deadline_at)
         except KvcoreError:

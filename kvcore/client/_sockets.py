@@ -90,7 +90,7 @@ class SocketTransport:
                     self._failures.record_interruption(connection.address, monotonic() - started_at)
                 raise
             if call.expects_response_within(timeout_s):
-                self._failures.record_silence(connection.address)
+                self._failures.record_silence(connection.address, timeout_s)
             raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
 
         received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
@@ -163,7 +163,7 @@ class SocketTransport:
                 sock = start_tls(endpoint, sock, timeout_s)
         except (OSError, ValueError) as error:
             if address:  # the handshake has failed
-                self._failures.record_silence(address)
+                self._failures.record_silence(address, timeout_s)
             raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
         return _Connection(sock, address, self._failures.generation)
 

@@ -20,7 +20,7 @@ import pytest
 import trustme
 
 from deploy.servers.ports import free_port
-from kvcore.client import AsyncClient, Client, Retries, _aiohttp, _sockets
+from kvcore.client import AsyncClient, Client, Retries, _aiohttp, _failures, _sockets
 from kvcore.errors import LockTimeoutError
 from tests.support.fake_node import VERSION, problem_document
 from tests.support.typescript import ENVIRONMENT, install_client, run
@@ -39,9 +39,10 @@ const { url, addresses, tries, tryTimeoutMs } = JSON.parse(process.argv[1]);
 const found = addresses.map((address) => ({ address, family: 4 }));
 dns.lookup = (name, options, done) => (options.all ? done(null, found) : done(null, addresses[0], 4));
 
-const client = new Client(url, { retries: { tries, tryTimeoutMs, initialDelayMs: 1 } });
+// A client for each call, as in a handler of Next.js.
+const connect = () => new Client(url, { retries: { tries, tryTimeoutMs, initialDelayMs: 1 } });
 for await (const line of createInterface({ input: process.stdin })) {
-  const read = (key) => client.get(key).then((value) => value.json(), (error) => error.message);
+  const read = (key) => connect().get(key).then((value) => value.json(), (error) => error.message);
   console.log(JSON.stringify(await Promise.all(JSON.parse(line).map(read))));
 }
 """
@@ -57,11 +58,13 @@ class Machine:
         self.is_hanging = False
         self.problem = None
         self._faults = {}
+        self._is_paced = False
         self._tls, self._barrier = tls, barrier
         self._listener = socket.create_server((address, port))
         self._is_accepting = True
         self._fillers = []
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._acceptor = threading.Thread(target=self._accept, daemon=True)
+        self._acceptor.start()
 
     def close(self):
         for sock in (self._listener, *self.connections, *self._fillers):
@@ -76,6 +79,8 @@ class Machine:
     def vanish(self):
         """Linux ignores further attempts to connect once the queue of the listener is full."""
         self.is_hanging, self._is_accepting = True, False
+        self._fillers.append(socket.create_connection(self._listener.getsockname()))  # ends the last `accept`
+        self._acceptor.join()
         self._listener.listen(0)
         for _ in range(4):
             self._fillers.append(filler := socket.socket())
@@ -90,7 +95,8 @@ class Machine:
         """The present connections look open until the client uses them."""
         self._faults = dict.fromkeys(self.connections, "reset")
 
-    def isolate(self, name="unavailable", **members):
+    def isolate(self, name="unavailable", *, is_paced=True, **members):
+        self._is_paced = is_paced
         self.problem = problem_document(503, name, outcome="not-applied", **members)
 
     def _accept(self):
@@ -120,7 +126,8 @@ class Machine:
 
         status, media_type = (503, "application/problem+json") if self.problem else (200, "application/json")
         body = json.dumps(self.problem or self.address)
-        head = f'HTTP/1.1 {status} -\r\netag: "{VERSION}"\r\ncontent-type: {media_type}\r\ncontent-length: {len(body)}'
+        head = f'HTTP/1.1 {status} -\r\netag: "{VERSION}"\r\nretry-after: {int(self._is_paced)}\r\n'
+        head += f"content-type: {media_type}\r\ncontent-length: {len(body)}"
         sock.sendall(f"{head}\r\n\r\n{'' if request.startswith(b'head') else body}".encode())
 
 
@@ -246,7 +253,9 @@ def test_the_second_attempt_has_a_new_connection(site, fault):
     assert machine.hosts == {b"kvcore"}
 
 
-@pytest.mark.parametrize("fault", ["hang", pytest.param("vanish", marks=pytest.mark.slow), "isolate"])
+@pytest.mark.parametrize(
+    "fault", ["hang", *(pytest.param(name, marks=pytest.mark.slow) for name in ("vanish", "isolate"))]
+)
 def test_a_lost_machine_costs_one_attempt(site, fault):
     """No later connection goes to its address."""
     first, *others = site.start(3)
@@ -269,6 +278,28 @@ def test_the_machines_fail_in_turn(site):
     for lost, other in [machines, machines[::-1], machines]:
         lost.is_hanging, other.is_hanging = True, False
         assert read("a") == [other.address]
+
+
+@pytest.mark.slow
+@only_python
+def test_an_old_failure_does_not_keep_a_client_on_an_isolated_machine(site, monkeypatch):
+    first, second = site.start(2)
+    read = site.connect(tries=2, is_warm=False)
+    first.hang()
+    assert read("a") == [second.address]
+
+    first.is_hanging = False
+    monkeypatch.setattr(_failures, "_SILENCE_COUNTS_S", 0)
+    second.isolate()
+    assert read("a") == [first.address]
+
+
+def test_short_timeouts_rarely_empty_the_pool():
+    """A healthy node can miss the last milliseconds of a time budget."""
+    failures = _failures.Failures()
+    for _ in range(10):
+        failures.record_silence(ADDRESSES[0], 0.002)
+    assert failures.generation == 1
 
 
 def test_a_new_client_needs_one_attempt_if_the_first_address_is_silent(site):
@@ -297,7 +328,7 @@ def test_a_connection_that_was_idle_for_long_is_not_used(site, monkeypatch):
 def test_an_outage_of_all_machines_causes_no_storm_of_connections(site, problem, new_connections):
     (machine,) = site.start(1)
     read = site.connect(tries=10)
-    machine.isolate(**problem)
+    machine.isolate(is_paced=False, **problem)
     assert read("a") == [machine.problem["detail"]]
     assert site.count_connections() <= POOL_SIZE + 2 * new_connections  # `fetch` frees a connection a moment late
 

@@ -213,7 +213,7 @@ export class LockState implements Lock {
         after = page.cursor;
         for (const change of page.changes) {
           if (change.key !== this.#name) continue;
-          // If a live key has no expiry, the read of the caller leads to a warning.
+          // Without an expiry, the key was deleted or never expires, so read it now.
           const expiresInMs = !change.deleted && change.expiresAt ? change.expiresAt.getTime() - Date.now() : 0;
           wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
         }

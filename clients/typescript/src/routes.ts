@@ -1,13 +1,15 @@
 /**
- * Leaving dead connections and addresses behind, in Node.js. The rules are those of the Python client.
+ * Leaving dead connections and addresses behind, in Node.js. `_failures.py` of the Python client has the reasons.
  *
  * `fetch` can neither drop its connections nor choose an address. With HTTP/2, which it uses over TLS, even a timeout
  * does not end a dead connection. But its dispatcher, an `Agent` of undici, keeps a pool for each text that names an
  * origin. So a *route* hands requests to that same agent under another text, and keeps the agent's certificates.
  *
  * `fetch` does not tell which address has failed either. So after a failure, the client asks all addresses at once, and
- * takes the first that responds.
+ * takes the first that responds. The address that has probably failed is asked last.
  */
+
+import { setAlarm, sleep } from "./waiting.js";
 
 /** The part of undici's `Dispatcher` that `fetch` uses. */
 export interface Dispatcher {
@@ -25,20 +27,35 @@ type Lookup = (name: string, options: { all: true }, done: (error: unknown, foun
 /** A node and our configuration of NGINX serve this without a token or a backend. Any other response is as good. */
 const PROBE_TARGET = "/problems/unavailable";
 const PROBE_TIMEOUT_MS = 2000;
-const OUTAGE_INTERVAL_MS = 5000;
+/** The probe of the address that has failed starts this much later than the others. */
+const HEAD_START_MS = 500;
+const DOUBT_INTERVAL_MS = 5000;
 const LOOKUP_INTERVAL_MS = 30_000;
+const LOOKUP_TIMEOUT_MS = 500;
 
-/** The route to one URL. */
+/** Clients share the connections of their dispatcher. So they share what they learn, even if each lasts for one call. */
+const routers = new WeakMap<object, Map<string, Router>>();
+
+/** Return the router for the origin of a URL. Without `agent`, requests use the global dispatcher. */
+export function getRouter(url: string, agent: Dispatcher | undefined): Router {
+  const { origin } = new URL(url);
+  const byOrigin = routers.get(agent ?? routers) ?? new Map<string, Router>();
+  const router = byOrigin.get(origin) ?? new Router(origin, agent);
+  routers.set(agent ?? routers, byOrigin.set(origin, router));
+  return router;
+}
+
+/** The route to one origin. */
 export class Router {
-  readonly #url: string;
+  readonly #origin: string;
   readonly #agent: Dispatcher | undefined;
   #route: Route | Promise<Route>;
-  #leftOutageAt = -Infinity;
+  #addresses: string[] = [];
+  #nextDoubtAt = -Infinity;
   #lookedUpAt = -Infinity;
 
-  /** Without `agent`, requests use the global dispatcher. */
-  constructor(url: string, agent: Dispatcher | undefined) {
-    this.#url = url;
+  constructor(origin: string, agent: Dispatcher | undefined) {
+    this.#origin = origin;
     this.#agent = agent;
     this.#route = { dispatcher: agent };
   }
@@ -48,51 +65,56 @@ export class Router {
     const route = this.#route;
     if ("address" in route && performance.now() - this.#lookedUpAt > LOOKUP_INTERVAL_MS) {
       // The name may have moved to other machines.
-      void this.#lookUp().then((addresses) => addresses.length && !addresses.includes(route.address!) && this.leave(route));
+      void this.#lookUp().then((addresses) => addresses.includes(route.address!) || this.leave(route));
     }
     return route;
   }
 
   /** Replace a route after a timeout or a broken connection, unless another request has done so. */
-  leave(route: Route, { isResponding = false } = {}): void {
-    if (route !== this.#route) return;
-    this.#route = this.#choose(isResponding ? route : undefined).then((next) => (this.#route = next));
+  leave(route: Route): void {
+    if (route === this.#route) this.#route = this.#choose(route).then((next) => (this.#route = next));
   }
 
-  /** Replace a route whose machine may be cut off from the other servers. All respond alike if the database is down. */
-  leaveOutage(route: Route): void {
-    if (route !== this.#route || performance.now() - this.#leftOutageAt < OUTAGE_INTERVAL_MS) return;
-    this.#leftOutageAt = performance.now();
-    this.leave(route, { isResponding: true });
+  /** Replace a route after a failure that all addresses may have, such as a 503. Requests use it until then. */
+  doubt(route: Route): void {
+    if (route !== this.#route || performance.now() < this.#nextDoubtAt) return;
+
+    this.#nextDoubtAt = performance.now() + DOUBT_INTERVAL_MS;
+    void this.#choose(route).then((next) => {
+      if (route === this.#route) this.#route = next;
+      // The failed address was only a guess, so the next failure must count too.
+      if (next.address && !route.address) this.#nextDoubtAt = -Infinity;
+    });
   }
 
-  /** Return a route with new connections. It avoids the address of `responding` if another address responds. */
-  async #choose(responding: Route | undefined): Promise<Route> {
+  /** Return a route with new connections, if possible to another address. */
+  async #choose(failed: Route): Promise<Route> {
     const addresses = isPlainAgent(this.#agent ?? getGlobalAgent(2)) ? await this.#lookUp() : [];
     if (addresses.length < 2) return this.#build();
 
-    const avoided = responding && (responding.address ?? addresses[0]);
     const controller = new AbortController();
-    const timer = setTimeout(() => controller.abort(), PROBE_TIMEOUT_MS);
-    const probe = async (route: Route) => {
-      const init = { method: "HEAD", redirect: "manual", dispatcher: route.dispatcher, signal: controller.signal } as const;
-      await fetch(this.#url + PROBE_TARGET, init);
+    const { signal } = controller;
+    const cancel = setAlarm(PROBE_TIMEOUT_MS, undefined, () => controller.abort());
+    const probe = async (address: string) => {
+      if (address === (failed.address ?? addresses[0])) await sleep(HEAD_START_MS, signal);
+      const route = this.#build(address);
+      const init = { method: "HEAD", redirect: "manual", dispatcher: route.dispatcher, signal } as const;
+      await fetch(this.#origin + PROBE_TARGET, init);
       return route;
     };
 
     try {
-      const routes = addresses.filter((address) => address !== avoided).map((address) => this.#build(address));
-      return await Promise.any(routes.map(probe));
+      return await Promise.any(addresses.map(probe));
     } catch {
-      return responding ?? this.#build();
+      return this.#build();
     } finally {
-      clearTimeout(timer);
+      cancel();
       controller.abort();
     }
   }
 
   #build(address?: string): Route {
-    const { protocol, host, hostname, port } = new URL(this.#url);
+    const { protocol, host, hostname, port } = new URL(this.#origin);
     const target = address === undefined ? hostname : address.includes(":") ? `[${address}]` : address;
     // The user makes the text unique, and is not sent. The header `Host` also decides which certificate is valid.
     const origin = `${protocol}//${crypto.randomUUID()}@${target}${port && `:${port}`}`;
@@ -107,13 +129,21 @@ export class Router {
     return address === undefined ? { dispatcher } : { dispatcher, address };
   }
 
-  /** Return the addresses of the name, or none if that fails. */
-  #lookUp(): Promise<string[]> {
+  /** Return the addresses of the name. If the resolver fails or is slow, return those of its last response. */
+  async #lookUp(): Promise<string[]> {
     this.#lookedUpAt = performance.now();
-    return new Promise<string[]>((resolve) => {
-      const { lookup } = (globalThis as any).process.getBuiltinModule("node:dns") as { lookup: Lookup };
-      lookup(new URL(this.#url).hostname, { all: true }, (_, found = []) => resolve(found.map(({ address }) => address)));
-    }).catch(() => []);
+    const { lookup } = (globalThis as any).process.getBuiltinModule("node:dns") as { lookup: Lookup };
+
+    let cancel = () => {};
+    await new Promise<void>((resolve) => {
+      cancel = setAlarm(LOOKUP_TIMEOUT_MS, undefined, resolve);
+      lookup(new URL(this.#origin).hostname, { all: true }, (_, found) => {
+        this.#addresses = found?.map(({ address }) => address) ?? this.#addresses;
+        resolve();
+      });
+    }).catch(() => {});
+    cancel();
+    return this.#addresses;
   }
 }
 

@@ -2,7 +2,7 @@ import { isNextJsInterruption, isSuccess, isTemporary, KvcoreError, RequestError
 import { buildHeaders, checkOptions } from "./requests.js";
 import { getRetryAfterMs, type Reply } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, isRetryable, resolveRetries } from "./retry.js";
-import { type Route, Router } from "./routes.js";
+import { getRouter, type Route, type Router } from "./routes.js";
 import type { ClientOptions, Retries } from "./types.js";
 import type { Bytes } from "./value.js";
 import { Semaphore, setAlarm } from "./waiting.js";
@@ -35,7 +35,9 @@ interface Slots {
 // Node.js opens a connection for each concurrent fetch, until it or the node has none left.
 const MAX_REQUESTS = 64;
 const MAX_LOCK_WATCHES = 50;
-const MIN_SILENCE_MS = 1000;
+// A shorter silence before a timeout, or before the caller's abort, does not show that a connection is dead.
+const MIN_TIMEOUT_MS = 200;
+const MIN_ABORT_MS = 1000;
 // A busy node needs this long to check and store a large body. Sending it again too early would only add to its work.
 const LARGE_VALUE_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
@@ -74,7 +76,7 @@ export class Transport {
     this.#url = parseUrl(url);
     this.#headers = buildHeaders({ Authorization: options.token ? `Bearer ${options.token}` : undefined });
     this.#fetch = options.fetch;
-    this.#router = !options.fetch && isNodeJs() ? new Router(this.#url, options.dispatcher) : undefined;
+    this.#router = !options.fetch && isNodeJs() ? getRouter(this.#url, options.dispatcher) : undefined;
   }
 
   /**
@@ -136,7 +138,7 @@ export class Transport {
       return call.parse(reply);
     } catch (error) {
       const failure = error instanceof KvcoreError ? this.#explain(error) : this.#buildForeignError(reply);
-      if (route && mayBeLocalOutage(failure)) this.#router?.leaveOutage(route);
+      if (route && mayBeLocalOutage(failure)) this.#router?.doubt(route);
       throw failure;
     }
   }
@@ -173,9 +175,11 @@ export class Transport {
     } catch (error) {
       const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
       // A healthy node may hold a poll for longer than its caller waits, and callers abort for reasons of their own.
-      const waitMs = call.waitMs ?? 0;
-      const isSilent = signal?.aborted ? performance.now() - startedAt > waitMs + MIN_SILENCE_MS : timeoutMs > waitMs;
-      if (route && (controller.signal.aborted ? isSilent : cause?.code)) this.#router?.leave(route);
+      const silentMs = performance.now() - startedAt - (call.waitMs ?? 0);
+      const hasTimedOut = controller.signal.aborted && !signal?.aborted;
+      const isDead = controller.signal.aborted ? silentMs > (hasTimedOut ? MIN_TIMEOUT_MS : MIN_ABORT_MS) : cause?.code;
+      if (route && isDead) this.#router?.leave(route);
+      else if (route && hasTimedOut && !call.waitMs) this.#router?.doubt(route);
 
       signal?.throwIfAborted();
       if (isNextJsInterruption(error)) throw error;
