@@ -41,11 +41,12 @@ def connect(host: str, port: int, timeout_s: float, failures: Failures) -> tuple
                     last_error = error
                     continue
 
-            remaining_s = deadline_at - monotonic()
-            if remaining_s <= 0:
+            remaining_s = max(deadline_at - monotonic(), 0)
+            ended = _wait_for_any(pending, min(remaining_s, NEXT_ADDRESS_DELAY_S))
+            if not (ended or remaining_s):
                 raise TimeoutError
 
-            for sock in _wait_for_any(pending, min(remaining_s, NEXT_ADDRESS_DELAY_S)):
+            for sock in ended:
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if not code:
                     sock.settimeout(timeout_s)

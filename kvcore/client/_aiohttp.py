@@ -90,7 +90,7 @@ class AiohttpTransport:
                     content = decode_body(await response.read(), response.headers)
         except (aiohttp.ClientError, OSError, UnavailableError) as error:
             if call.expects_response_within(timeout_s):
-                self._failures.record_silence(_ADDRESS.get(), timeout_s)
+                self._failures.record_silence(_ADDRESS.get(), timeout_s, loop.time() - started_at)
             raise error if isinstance(error, UnavailableError) else _translate_error(self._endpoint, error) from None
         except asyncio.CancelledError:
             if not call.is_long_poll:

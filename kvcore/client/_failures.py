@@ -7,6 +7,10 @@ the next one. So after a failure, the client uses none of its present connection
 A new connection tries the failed address last. It is not enough to take the first address that accepts the connection,
 because the kernel of a machine whose processes hang still does so.
 
+While machine A hangs, the proxies on B and C pass some requests to A's node, so B and C time out now and then too. That
+must not lead the client back to A. So an address that has just responded to another request does not count as failed,
+and among failed addresses, the client prefers the one that has responded most recently.
+
 Other failures only raise a *doubt*, because all addresses may have them. A machine that is cut off from the other
 servers responds with 503, but so does every machine while the database is down. And a healthy machine can miss a very
 short timeout. So after a doubt, the client leaves its connections at most every few seconds.
@@ -24,13 +28,14 @@ _MIN_TIMEOUT_S: Final = 0.2
 _MIN_INTERRUPTION_S: Final = 1.0
 """An earlier interruption says nothing about the connection. Web frameworks cancel a call whenever a visitor leaves."""
 _DOUBT_INTERVAL_S: Final = 5.0
-_SILENCE_COUNTS_S: Final = 30.0
-"""For this time, a silent address comes after the doubtful ones. Later, its machine may well be back."""
+_ALIVE_S: Final = 1.0
 
 
 class _Failure(NamedTuple):
-    is_silent: bool
+    """The last failure of an address. `is_repeated`: the client has come back to it in vain."""
+
     at: float
+    is_repeated: bool
 
 
 class Failures:
@@ -42,7 +47,9 @@ class Failures:
 
     def __init__(self) -> None:
         self.generation = 0
-        self._by_address: dict[str, _Failure] = {}
+        self._failures: dict[str, _Failure] = {}
+        self._responded_at: dict[str, float] = {}
+        self._last_failed = ""
         self._next_doubt_at = -math.inf
 
     def record_response(self, address: str, *, is_outage: bool) -> None:
@@ -50,38 +57,49 @@ class Failures:
         if is_outage:
             self._record_doubt(address)
         else:
-            self._by_address.pop(address, None)
+            self._failures.pop(address, None)
+            self._responded_at[address] = monotonic()
 
-    def record_silence(self, address: str, timeout_s: float) -> None:
-        """Note that an attempt with this timeout has timed out, or that its connection has broken."""
+    def record_silence(self, address: str, timeout_s: float, elapsed_s: float) -> None:
+        """Note that an attempt has timed out, or that its connection has broken."""
         if timeout_s < _MIN_TIMEOUT_S:
             self._record_doubt(address)
-        else:
+            return
+
+        self.generation += 1
+        is_alive = monotonic() - self._responded_at.get(address, -math.inf) < min(_ALIVE_S, elapsed_s / 2)
+        if not is_alive:
             self.avoid(address)
-            self.generation += 1
 
     def record_interruption(self, address: str, elapsed_s: float) -> None:
         """Note that a caller has stopped waiting for a response, for example with `asyncio.timeout`."""
         if elapsed_s > _MIN_INTERRUPTION_S:
-            self.record_silence(address, elapsed_s)
+            self.record_silence(address, elapsed_s, elapsed_s)
 
     def avoid(self, address: str) -> None:
         """Let new connections try an address last."""
-        self._by_address[address] = _Failure(is_silent=True, at=monotonic())
+        earlier = self._failures.get(address)
+        is_repeated = earlier is not None and (earlier.is_repeated or address != self._last_failed)
+        self._failures[address] = _Failure(monotonic(), is_repeated)
+        self._last_failed = address
 
     def sort[T](self, items: Iterable[T], get_address: Callable[[T], str]) -> list[T]:
         """Return items in the order in which a new connection should try their addresses."""
-        now = monotonic()
+        return sorted(items, key=lambda item: self._rank(get_address(item)))
 
-        def rank(item: T) -> tuple[bool, float]:
-            is_silent, at = self._by_address.get(get_address(item), (False, -math.inf))
-            return is_silent and now - at < _SILENCE_COUNTS_S, at
-
-        return sorted(items, key=rank)
+    def _rank(self, address: str) -> tuple[int, float]:
+        failure = self._failures.get(address)
+        if failure is None:
+            return 0, 0
+        if address == self._last_failed:
+            return 3, 0
+        if failure.is_repeated:
+            return 2, failure.at
+        return 1, -self._responded_at.get(address, -math.inf)
 
     def _record_doubt(self, address: str) -> None:
+        self.avoid(address)
         now = monotonic()
-        self._by_address[address] = _Failure(is_silent=False, at=now)
         if now >= self._next_doubt_at:
             self._next_doubt_at = now + _DOUBT_INTERVAL_S
             self.generation += 1

@@ -85,12 +85,13 @@ class SocketTransport:
                 reset_connection(sock.fileno())
             sock.close()
 
+            elapsed_s = monotonic() - started_at
             if not isinstance(error, OSError):
                 if not call.is_long_poll:
-                    self._failures.record_interruption(connection.address, monotonic() - started_at)
+                    self._failures.record_interruption(connection.address, elapsed_s)
                 raise
             if call.expects_response_within(timeout_s):
-                self._failures.record_silence(connection.address, timeout_s)
+                self._failures.record_silence(connection.address, timeout_s, elapsed_s)
             raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
 
         received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
@@ -163,7 +164,7 @@ class SocketTransport:
                 sock = start_tls(endpoint, sock, timeout_s)
         except (OSError, ValueError) as error:
             if address:  # the handshake has failed
-                self._failures.record_silence(address, timeout_s)
+                self._failures.record_silence(address, timeout_s, elapsed_s=0)
             raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
         return _Connection(sock, address, self._failures.generation)
 

@@ -6,6 +6,7 @@ The name `kvcore` has a loopback address for each machine, always in the same or
 import asyncio
 import json
 import os
+import re
 import socket
 import ssl
 import struct
@@ -20,7 +21,7 @@ import pytest
 import trustme
 
 from deploy.servers.ports import free_port
-from kvcore.client import AsyncClient, Client, Retries, _aiohttp, _failures, _sockets
+from kvcore.client import AsyncClient, Client, Retries, _aiohttp, _sockets
 from kvcore.errors import LockTimeoutError
 from tests.support.fake_node import VERSION, problem_document
 from tests.support.typescript import ENVIRONMENT, install_client, run
@@ -281,25 +282,15 @@ def test_the_machines_fail_in_turn(site):
 
 
 @pytest.mark.slow
-@only_python
-def test_an_old_failure_does_not_keep_a_client_on_an_isolated_machine(site, monkeypatch):
+def test_an_old_failure_does_not_keep_a_client_on_an_isolated_machine(site):
     first, second = site.start(2)
     read = site.connect(tries=2, is_warm=False)
     first.hang()
     assert read("a") == [second.address]
 
     first.is_hanging = False
-    monkeypatch.setattr(_failures, "_SILENCE_COUNTS_S", 0)
     second.isolate()
     assert read("a") == [first.address]
-
-
-def test_short_timeouts_rarely_empty_the_pool():
-    """A healthy node can miss the last milliseconds of a time budget."""
-    failures = _failures.Failures()
-    for _ in range(10):
-        failures.record_silence(ADDRESSES[0], 0.002)
-    assert failures.generation == 1
 
 
 def test_a_new_client_needs_one_attempt_if_the_first_address_is_silent(site):
@@ -363,10 +354,9 @@ def test_a_waiter_that_ends_its_own_poll_keeps_the_connections(embedded):
         assert client._endpoint.failures.generation == 0
 
 
-@only_python
-def test_a_name_whose_addresses_all_refuse_fails_at_once(site):
+def test_a_name_whose_addresses_all_refuse_gives_that_reason(site):
     for machine in site.start(3):
         machine.close()
-    (error,) = site.connect(tries=1, is_warm=False)("a")
-    assert "no node responds" in error
+    (error,) = site.connect(tries=4, is_warm=False)("a")
+    assert re.match("no (node responds|response from)", error)
     assert "in time" not in error

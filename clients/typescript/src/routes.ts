@@ -27,11 +27,12 @@ type Lookup = (name: string, options: { all: true }, done: (error: unknown, foun
 /** A node and our configuration of NGINX serve this without a token or a backend. Any other response is as good. */
 const PROBE_TARGET = "/problems/unavailable";
 const PROBE_TIMEOUT_MS = 2000;
-/** The probe of the address that has failed starts this much later than the others. */
+/** The probe of the address that has failed starts this much later than the others, or when they have failed. */
 const HEAD_START_MS = 500;
 const DOUBT_INTERVAL_MS = 5000;
 const LOOKUP_INTERVAL_MS = 30_000;
 const LOOKUP_TIMEOUT_MS = 500;
+const MAX_CHOICE_MS = 2 * PROBE_TIMEOUT_MS;
 
 /** Clients share the connections of their dispatcher. So they share what they learn, even if each lasts for one call. */
 const routers = new WeakMap<object, Map<string, Router>>();
@@ -51,6 +52,7 @@ export class Router {
   readonly #agent: Dispatcher | undefined;
   #route: Route | Promise<Route>;
   #addresses: string[] = [];
+  #leftAt = -Infinity;
   #nextDoubtAt = -Infinity;
   #lookedUpAt = -Infinity;
 
@@ -62,6 +64,9 @@ export class Router {
 
   /** Return the route for a request that starts now. */
   get(): Route | Promise<Route> {
+    // A choice never ends if a replaced `fetch` ignores its signal, or a test has dropped its timers.
+    if (this.#route instanceof Promise && performance.now() - this.#leftAt > MAX_CHOICE_MS) this.#route = this.#build();
+
     const route = this.#route;
     if ("address" in route && performance.now() - this.#lookedUpAt > LOOKUP_INTERVAL_MS) {
       // The name may have moved to other machines.
@@ -72,7 +77,10 @@ export class Router {
 
   /** Replace a route after a timeout or a broken connection, unless another request has done so. */
   leave(route: Route): void {
-    if (route === this.#route) this.#route = this.#choose(route).then((next) => (this.#route = next));
+    if (route !== this.#route) return;
+
+    this.#leftAt = performance.now();
+    this.#route = this.#choose(route).then((next) => (this.#route = next));
   }
 
   /** Replace a route after a failure that all addresses may have, such as a 503. Requests use it until then. */
@@ -96,15 +104,21 @@ export class Router {
     const { signal } = controller;
     const cancel = setAlarm(PROBE_TIMEOUT_MS, undefined, () => controller.abort());
     const probe = async (address: string) => {
-      if (address === (failed.address ?? addresses[0])) await sleep(HEAD_START_MS, signal);
       const route = this.#build(address);
       const init = { method: "HEAD", redirect: "manual", dispatcher: route.dispatcher, signal } as const;
       await fetch(this.#origin + PROBE_TARGET, init);
       return route;
     };
 
+    const suspect = failed.address ?? addresses[0]!;
+    const probes = addresses.filter((address) => address !== suspect).map(probe);
+    if (addresses.includes(suspect)) {
+      const headStart = Promise.race([sleep(HEAD_START_MS, signal), Promise.allSettled(probes)]);
+      probes.push(headStart.then(() => probe(suspect)));
+    }
+
     try {
-      return await Promise.any(addresses.map(probe));
+      return await Promise.any(probes);
     } catch {
       return this.#build();
     } finally {

@@ -1,0 +1,74 @@
+"""Which address a new connection tries first. `tests/api/test_dead_connections.py` has the tests with sockets."""
+
+from itertools import count
+
+import pytest
+
+from kvcore.client import _failures
+
+
+@pytest.fixture
+def failures(monkeypatch):
+    """Each look at the clock takes a tenth of a second."""
+    monkeypatch.setattr(_failures, "monotonic", count(step=0.1).__next__)
+    return _failures.Failures()
+
+
+def choose(failures):
+    return failures.sort("ABC", str)[0]
+
+
+def time_out(failures, address):
+    for _ in range(100):
+        _failures.monotonic()
+    failures.record_silence(address, 10, 10)
+
+
+def test_timeouts_of_healthy_machines_do_not_lead_back_to_one_that_hangs(failures):
+    """Their proxies pass some requests to its node."""
+    failures.record_response("A", is_outage=False)
+    time_out(failures, "A")
+
+    chosen = ""
+    for _ in range(6):
+        chosen += choose(failures)
+        failures.record_response(chosen[-1], is_outage=False)
+        time_out(failures, chosen[-1])
+    assert chosen == "BCBCBC"
+
+
+def test_an_address_that_serves_other_requests_is_kept(failures):
+    """The connections are still replaced, because a firewall may have forgotten the idle ones."""
+    failures.record_response("A", is_outage=False)
+    failures.record_silence("A", 10, 10)
+    assert choose(failures) == "A"
+    assert failures.generation == 1
+
+
+def test_an_address_that_breaks_a_connection_is_left_at_once(failures):
+    failures.record_response("A", is_outage=False)
+    failures.record_silence("A", 10, 0.01)
+    assert choose(failures) == "B"
+
+
+@pytest.mark.parametrize(
+    "fail", [time_out, lambda failures, address: failures.record_response(address, is_outage=True)]
+)
+def test_each_address_gets_another_chance(failures, fail):
+    """A has failed long ago, and is now the only one that works."""
+    for address in "ABC":
+        failures.record_response(address, is_outage=False)
+        time_out(failures, address)
+
+    chosen = ""
+    for _ in range(3):
+        chosen += choose(failures)
+        fail(failures, chosen[-1])
+    assert chosen == "BCA"
+
+
+def test_short_timeouts_rarely_empty_the_pool(failures):
+    """A healthy node can miss the last milliseconds of a time budget."""
+    for _ in range(10):
+        failures.record_silence("A", 0.002, 0.002)
+    assert failures.generation == 1
