@@ -1,5 +1,6 @@
 """What the errors of aio-pika and aiormq mean."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -18,6 +19,12 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
     """Raise `UnavailableError` with this outcome instead of an exception of aio-pika or aiormq."""
     try:
         yield
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        # Nobody has cancelled this task. aiormq cancels the calls that are in progress when their connection ends.
+        raise UnavailableError("RabbitMQ: the connection has ended during the call", outcome=outcome) from error
     except (*CONNECTION_EXCEPTIONS, EOFError, ValueError) as error:  # ValueError: an invalid host name or port
         detail = format_error(error)
         if NO_ACCESS in detail:

@@ -1,5 +1,7 @@
 """The format of messages, and the errors of the driver."""
 
+import asyncio
+
 import aio_pika.exceptions
 import aiormq.exceptions
 import msgspec
@@ -41,3 +43,17 @@ def test_translates_every_error_of_the_driver(kind: type[Exception]) -> None:
         raise error
     assert caught.value.outcome == "not-applied"
     assert caught.value.__cause__ == error
+
+
+async def test_a_call_that_the_driver_cancels_is_an_outage():
+    """Otherwise a health check would say that the process stops. The caller's own cancellation passes."""
+
+    async def wait_for(call):
+        with translate_errors("unknown"):
+            await asyncio.shield(call)
+
+    (cancelled := asyncio.Future()).cancel()
+    with pytest.raises(UnavailableError, match="connection has ended"):
+        await wait_for(cancelled)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(wait_for(asyncio.Future()), 0.01)
