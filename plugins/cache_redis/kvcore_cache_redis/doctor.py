@@ -265,7 +265,7 @@ async def _examine_replication(master: Address, connector: Connector, settings: 
     remedy = "move it closer to the master, or remove it, because writes wait for it whatever its `replica-priority`"
     for replica, delay_ms in delays_ms.items():
         if delay_ms == math.inf:
-            summary = f"{replica} acknowledges too late, so it delays accepted writes, or makes nodes store them"
+            summary = f"{replica} does not acknowledge in time, so it delays accepted writes, or makes nodes store them"
             examination.add("warning", summary, f"over {WAIT_TIMEOUT_MS} ms", f"check that it runs; if so, {remedy}")
         elif delay_ms > _MAX_REPLICA_DELAY_MS:
             examination.add("warning", f"{replica} slows each accepted write", f"by about {delay_ms:.0f} ms", remedy)

@@ -247,7 +247,9 @@ async def test_a_write_wakes_a_quiet_server_when_its_wait_is_over(servers, monke
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("delay_s", "summary"), [(0.03, "slows each accepted write"), (0.2, "acknowledges too late")])
+@pytest.mark.parametrize(
+    ("delay_s", "summary"), [(0.03, "slows each accepted write"), (0.2, "does not acknowledge in time")]
+)
 async def test_the_doctor_names_a_slow_replica(servers, make_settings, delay_s, summary):
     master, _ = await servers.start_replicated(1)
     ask(master, "CONFIG", "SET", "repl-backlog-size", "8mb")
