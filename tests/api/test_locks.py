@@ -193,7 +193,7 @@ def test_the_ttl_counts_from_the_first_attempt(open_lock: OpenLock, link: Link) 
 
     def lose_response(request: httpx.Request) -> httpx.Response:
         link.forward(request)
-        link.handler, link.clock_offset_s = link.forward, 20
+        link.handler, link.clock_offset_s = link.forward, 10  # before a renewal is due
         raise httpx.ReadTimeout("")
 
     link.handler = lose_response
