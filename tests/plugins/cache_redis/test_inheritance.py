@@ -229,6 +229,13 @@ async def test_a_replica_that_looks_late_after_a_stall_still_counts(servers):
         assert await pin(cache, {"key": TWO}) == [True]
 
 
+@pytest.mark.parametrize(("lag", "expected"), [(-1, 1), (0, 1), (2, 0)])
+def test_a_replica_with_a_negative_lag_is_in_sync(server, lag, expected):
+    """INFO subtracts times from two clocks, so it shows -1 for an acknowledgement at the very beginning of a second."""
+    script = master_module.Script("replicas").text + "\nlocal _, in_sync = list_replicas(ARGV[1]) return #in_sync"
+    assert ask(server, "EVAL", script, "0", f"slave0:ip=a,port=1,state=online,offset=5,lag={lag}\r\n") == expected
+
+
 async def test_a_write_wakes_a_quiet_server_when_its_wait_is_over(servers, monkeypatch):
     """With `hz 1` and no checks, the server would look at the timeout only once a second."""
     master, replica = await servers.start_replicated(1)

@@ -20,7 +20,8 @@ end
 -- with the port 0.
 local function list_replicas(info)
   local online, in_sync, recent = {}, {}, {}
-  for ip, port, lag_s in string.gmatch(info, 'ip=([^,]+),port=([1-9]%d*),state=online,offset=%d+,lag=(%d+)') do
+  -- The lag is -1 at the very beginning of a second, because INFO reads a coarser clock than the acknowledgement did.
+  for ip, port, lag_s in string.gmatch(info, 'ip=([^,]+),port=([1-9]%d*),state=online,offset=%d+,lag=(%-?%d+)') do
     online[#online + 1] = ip .. ':' .. port
     if tonumber(lag_s) < 2 then
       in_sync[#in_sync + 1] = ip .. ':' .. port
