@@ -67,6 +67,7 @@ class AiohttpTransport:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         deadline_at = started_at + deadline_s
+        generation = self._failures.generation
         _ADDRESS.set("")
 
         try:
@@ -98,7 +99,7 @@ class AiohttpTransport:
             raise
 
         received = ReceivedResponse(response.status, response.headers, content, self._endpoint)
-        self._failures.record_response(_ADDRESS.get(), is_outage=may_be_local_outage(received))
+        self._failures.record_response(_ADDRESS.get(), generation, is_outage=may_be_local_outage(received))
         return received
 
     async def close(self) -> None:

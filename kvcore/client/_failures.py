@@ -52,13 +52,16 @@ class Failures:
         self._last_failed = ""
         self._next_doubt_at = -math.inf
 
-    def record_response(self, address: str, *, is_outage: bool) -> None:
-        """Note a response. `is_outage`: another machine might have served the request."""
+    def record_response(self, address: str, generation: int, *, is_outage: bool) -> None:
+        """Note the response to a request of a `generation`. `is_outage`: another machine might have served it."""
         if is_outage:
             self._record_doubt(address)
-        else:
+            return
+
+        self._responded_at[address] = monotonic()
+        # A machine that is cut off still serves its cache. Such a late success must not lead new connections back.
+        if generation == self.generation:
             self._failures.pop(address, None)
-            self._responded_at[address] = monotonic()
 
     def record_silence(self, address: str, timeout_s: float, elapsed_s: float) -> None:
         """Note that an attempt has timed out, or that its connection has broken."""

@@ -95,7 +95,9 @@ class SocketTransport:
             raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
 
         received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
-        self._failures.record_response(connection.address, is_outage=may_be_local_outage(received))
+        self._failures.record_response(
+            connection.address, connection.generation, is_outage=may_be_local_outage(received)
+        )
         self._give_back(connection, is_reusable=response.keeps_connection)
         return received
 
