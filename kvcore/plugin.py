@@ -19,6 +19,7 @@ from kvcore.backends.cache import (
 )
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import (
+    MAX_EXPIRING_KEYS,
     ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
@@ -140,6 +141,7 @@ __all__ = (
     "ABSENT",
     "DEPENDENCY_ROWS",
     "JSON",
+    "MAX_EXPIRING_KEYS",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
     "MUST_AGREE",

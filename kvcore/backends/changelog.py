@@ -1,11 +1,14 @@
 """The contract of a store's change log."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 import msgspec
 
 from kvcore.model import ZERO, Entry, Mutation, Version
+
+MAX_EXPIRING_KEYS: Final = 5000
+"""The most keys that `StoreView.expiring` returns."""
 
 ChangeRecord = Mapping[str, Version]
 """The keys that one transaction has changed, with their new versions. A record is never empty."""
@@ -72,6 +75,17 @@ class StoreView(Protocol):
         """Do the same as `Store.get`."""
         ...
 
+    async def expiring(self, after_ms: int, until_ms: int) -> Mapping[str, Version] | None:
+        """Return the keys whose values have `after_ms < expires_at_ms <= until_ms`, with their versions.
+
+        Include the values that have expired, until the purge turns them into tombstones. Return None if there are more
+        than `MAX_EXPIRING_KEYS`, or if their names have more than `MAX_READ_BYTES`.
+
+        Only nodes with a queue ask, up to once for each page of the feed, so use the index of the purge. Without this
+        method, their watchers still get nothing wrong, but catch up only while the writes of their keys pause.
+        """
+        ...
+
 
 class ChangeLog(Protocol):
     """The capability CHANGES of a store.
@@ -132,3 +146,8 @@ async def read_in_snapshot[T](log: ChangeLog, read: Callable[[StoreView], Awaita
     if hasattr(log, "log_snapshot"):
         return await log.log_snapshot(read)
     return await ChangeLog.log_snapshot(log, read)
+
+
+async def read_expiring(view: StoreView, after_ms: int, until_ms: int) -> Mapping[str, Version] | None:
+    """Call `view.expiring`, or return None if the view does not have that method."""
+    return await view.expiring(after_ms, until_ms) if hasattr(view, "expiring") else None

@@ -14,7 +14,7 @@ patches the values that this wrapper has encoded.
 import logging
 import re
 import traceback
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from kvcore.backends.changelog import (
     HighWatermarks,
     RecordId,
     StoreView,
+    read_expiring,
     read_in_snapshot,
 )
 from kvcore.backends.factory import require
@@ -368,6 +369,9 @@ class _DecodedView:
 
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         return await self._inner.log_records(ids)
+
+    async def expiring(self, after_ms: int, until_ms: int) -> Mapping[str, Version] | None:
+        return await read_expiring(self._inner, after_ms, until_ms)
 
 
 def iter_wrappers(store: Store) -> Iterator[StoreWrapper]:

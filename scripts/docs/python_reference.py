@@ -62,7 +62,7 @@ _PLUGIN_TASKS: Final = {
         PurgeResult MAX_KEY_BYTES RESERVED_PREFIX TOKENS_ROW may_use_schema""",
     "List the keys of a store": "Listing KeyRange ScanPage KeyMetadata PrefixFences",
     "Log the changes of a store": """ChangeLog ChangeRecord ChangeRecordHeader RecordId HighWatermarks StoreView
-        build_change_record""",
+        MAX_EXPIRING_KEYS build_change_record""",
 }
 """The names of `kvcore.plugin`, except for those of `kvcore.errors`, in the order of the page."""
 _TASK_INTRODUCTIONS: Final = {

@@ -13,6 +13,7 @@ from kvcore.http.app import build_app
 from kvcore.model import Entry, Mutation
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node
+from kvcore.node.tuning import Tuning
 from kvcore.plugin import BackendFactory, hookimpl
 from kvcore.registry import load_plugins
 from kvcore_store_memory import MemoryStore
@@ -28,9 +29,14 @@ class VirtualNode:
         delay_s: How long each response is on its way.
         is_cut_off: Connections are refused.
         intercept: Gets each request, and can return a response in place of the node.
+
+    With `worker_delay_s`, the node has a cache and a queue, whose worker lags by that time.
     """
 
-    def __init__(self, **settings):
+    def __init__(self, *, worker_delay_s=None, **settings):
+        if worker_delay_s is not None:
+            settings |= {"cache__backend": "memory", "queue__backend": "memory", "worker__in_node": "true"}
+        self._tuning = Tuning(worker_delay_s=worker_delay_s or 0)
         self.store = MemoryStore(now_ms=loop_ms)
         self.delay_s = 0.0
         self.is_cut_off = False
@@ -48,7 +54,9 @@ class VirtualNode:
         plugins = load_plugins(extra=[("kept", SimpleNamespace(kvcore_stores=hookimpl(lambda: [factory])))])
         flags = {"cache.backend": "none", "queue.backend": "none", "store.backend": "kept", "auth.mode": "none"}
         resolved = resolve(plugins, environment={}, flags=flags | self._settings)
-        self.node = await self._stack.enter_async_context(open_node(resolved, plugins, clock=self._clock))
+        self.node = await self._stack.enter_async_context(
+            open_node(resolved, plugins, clock=self._clock, tuning=self._tuning)
+        )
         self._transport = httpx.ASGITransport(build_app(self.node, plugins))
         self.is_cut_off = False
         return self
@@ -73,12 +81,11 @@ class VirtualNode:
         version = self._clock.stamp()
         await self.store.apply([Mutation(key, _build_entry(version, values[key], expires_at_ms)) for key in values])
 
-    def connect(self, **options):
-        """Return a client."""
-        clock = asyncio.get_running_loop().time
-        return AsyncClient(
-            "http://localhost", transport=partial(AsyncFakeTransport, self._send), clock=clock, **options
-        )
+    def connect(self, link=None, **options):
+        """Return a client. Its `link` gets the function that sends a request, and each request."""
+        send = self._send if link is None else partial(link, self._send)
+        options.setdefault("clock", asyncio.get_running_loop().time)
+        return AsyncClient("http://localhost", transport=partial(AsyncFakeTransport, send), **options)
 
     async def _send(self, request):
         if self.is_cut_off:

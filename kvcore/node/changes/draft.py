@@ -3,7 +3,7 @@
 import zlib
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -34,12 +34,16 @@ class ChangeEvent(msgspec.Struct, frozen=True):
 
 
 class PageRequest(NamedTuple):
-    """Asks for up to `limit` changes after a position, of keys that have one of the prefixes."""
+    """Asks for up to `limit` changes after a position, of keys that have one of the prefixes.
+
+    `renewed_until_ms`: a key that expires by this time has no renewal in the queue. None: no later key has one either.
+    """
 
     after: Position
     limit: int
     prefixes: set[str]
     values: bool
+    renewed_until_ms: int | None = None
 
 
 class SharedPage(NamedTuple):
@@ -54,6 +58,9 @@ class SharedPage(NamedTuple):
         missed_keys: The keys that are left out because they have changed again. The most frequent key is first.
         oldest_at_us: The time of the first record that matched, or else of the last that was read.
         expired_keys: The keys that are reported as deleted because they have expired.
+        newest_ms: The time of the newest write in the page.
+        expiring: The keys that have expired by `newest_ms` unless a renewal is queued, with their versions. None means
+            that they are not known. See `pages`.
     """
 
     changes: Sequence[ChangeEvent]
@@ -64,6 +71,8 @@ class SharedPage(NamedTuple):
     missed_keys: Sequence[str] = ()
     oldest_at_us: int | None = None
     expired_keys: Sequence[str] = ()
+    newest_ms: int = 0
+    expiring: Mapping[str, Version] | None = frozendict()
 
     @property
     def more(self) -> bool:
@@ -123,7 +132,7 @@ class Draft:
     def add_records(self, records: Sequence[LogRecord]) -> None:
         """Add the records that follow `log_position`."""
         for record in records:
-            if any(map(self._matches, record.versions)):
+            if any(map(self.matches, record.versions)):
                 self._first_match_us = self._first_match_us or record.at_us
                 self._add_keys(record)
 
@@ -131,15 +140,16 @@ class Draft:
             self._last_record_us = records[-1].at_us
         self.log_position = records[-1].end if records else self.log_position._replace(partial=None)
 
-    def _matches(self, key: str) -> bool:
-        """Search a sorted list, because one client with many prefixes could otherwise take seconds in every round."""
+    def matches(self, key: str) -> bool:
+        """Return True if a key has one of the prefixes."""
+        # Search a sorted list, because one client with many prefixes could otherwise take seconds in every round.
         # No prefix here begins with another, so a key can only match the last prefix that sorts before it.
         index = bisect_right(self._prefixes, key)
         return index > 0 and key.startswith(self._prefixes[index - 1]) and key < RESERVED_PREFIX  # not the history
 
     def _add_keys(self, record: LogRecord) -> None:
         for key_count, key in enumerate(sorted(record.versions)[record.skip_count :], start=record.skip_count + 1):
-            if not self._matches(key):
+            if not self.matches(key):
                 continue
 
             version = record.versions[key]

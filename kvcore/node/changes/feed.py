@@ -11,8 +11,7 @@ versions go back, even if its previous request went to another node.
 
 The log has only stored writes. So that watchers do not lag with the workers, the feed stores the accepted writes under
 their prefixes once a second. It also stores those of each expired key before it reports the expiry, because a
-renewal may still be queued. For the same reason, the time of a page is never later than the last time at which the
-accepted writes under its prefix were stored.
+renewal may still be queued.
 """
 
 import asyncio
@@ -53,6 +52,8 @@ _Choose = Callable[[Sequence[Group]], Group]
 class _Backlog(KeyBacklog, Protocol):
     """What the feed needs of `kvcore.node.writes.backlog.Backlog`, which itself depends on the feed."""
 
+    may_lag: bool
+
     async def store_ranges(self, ranges: Sequence[KeyRange]) -> None: ...
 
 
@@ -80,11 +81,19 @@ class Feed:
         self.is_draining = False
 
     async def read(
-        self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, values: bool = True, wait_s: float = 0
+        self,
+        after: Position | None,
+        prefix: str,
+        *,
+        limit: int = MAX_CHANGES,
+        values: bool = True,
+        wait_s: float = 0,
+        renewed_until_ms: int | None = None,
     ) -> Page:
         """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one.
 
-        If `after` is None, start now. With a `limit` of 0, only check the position.
+        If `after` is None, start now. With a `limit` of 0, only check the position. For `renewed_until_ms`, see
+        `Watcher`.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
@@ -92,7 +101,7 @@ class Feed:
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Page | Exception] = loop.create_future()
-        watcher = Watcher(after, prefix, limit, values, loop.time() + wait_s, future)
+        watcher = Watcher(after, prefix, limit, values, loop.time() + wait_s, future, renewed_until_ms)
         self._watchers[watcher] = None
         # Only a watcher that is up to date, and willing to wait, can be left to the poller's next regular round.
         if not wait_s or after is None or after != self._live_position:
@@ -182,7 +191,7 @@ class Feed:
             return
 
         now_ms = self.now_ms()
-        stored = self._stored_backlog if backlog.may_exist else None
+        stored = self._stored_backlog if backlog.may_lag else None
         watermarks = await self._log.watermarks()
         log_end = await self._find_log_end(watermarks, watchers)
 
@@ -250,7 +259,8 @@ class Feed:
     ) -> None:
         """Read a long page."""
         try:
-            await self._hand_out(group, await self._pages.read_long(group.request, watermarks), backlog, stored)
+            page = await self._pages.read_long(group.build_request(stored), watermarks)
+            await self._hand_out(group, page, backlog, stored)
         except Exception as error:  # noqa: BLE001 - each watcher raises it
             group.fail(error)
         finally:
@@ -263,7 +273,7 @@ class Feed:
         """Read a short page for each group."""
         pages: Sequence[SharedPage | KvcoreError | None]
         try:
-            pages = await self._pages.read_short([group.request for group in groups])
+            pages = await self._pages.read_short([group.build_request(stored) for group in groups])
         except KvcoreError as error:
             if isinstance(error, DamagedStoreError) and len(groups) > 1:  # the other groups may need no damaged key
                 for group in groups:

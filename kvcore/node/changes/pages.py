@@ -13,6 +13,15 @@ Under steady writes, some key has always changed again by the time that its entr
 false. So a page that can reach the end of the log is finished in a snapshot of the store, where no entry is newer than
 that end. This is also how a watcher gets a key that changes all the time, if all changed keys fit into the page.
 `starvation` covers the case that they do not.
+
+**The time of that moment is not earlier than any write in it.** A watcher drops the keys that have expired by this
+time. Suppose that `a` expires at second 10, and another process then writes `b`. With a time of 9.9, the copy would
+have both keys, although the store never had.
+
+But a later time must not make the watcher drop a key whose renewal is still queued. The feed stores the queued writes
+before it reads, say at 9.9, so the keys that expire between then and the newest write are in doubt. The snapshot lists
+these keys, and the feed then looks for renewals of only them. If it finds one, the page is no moment, and `more` is
+true. Keys that just expire never have that effect, however many there are in a row.
 """
 
 import asyncio
@@ -21,12 +30,12 @@ from functools import partial
 from itertools import batched, takewhile
 from typing import Final, Protocol, cast
 
-from kvcore.backends.changelog import ChangeLog, HighWatermarks, StoreView, read_in_snapshot
+from kvcore.backends.changelog import ChangeLog, HighWatermarks, StoreView, read_expiring, read_in_snapshot
 from kvcore.backends.store import Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
 from kvcore.errors import CursorExpiredError, outcome_not_applied
-from kvcore.model import Entry
+from kvcore.model import Entry, version_base, version_ms, version_stamp
 from kvcore.node.changes.draft import Draft, PageRequest, SharedPage, as_seen_at, is_newer
 from kvcore.node.changes.log import ChangeLogReader
 from kvcore.node.tiers.tier import Tier
@@ -110,7 +119,7 @@ class PageReader:
         now_ms = self._now_ms()
 
         async def read_page(
-            draft: Draft, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks
+            draft: Draft, view: StoreView, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks
         ) -> SharedPage | CursorExpiredError | None:
             try:
                 draft.add_records(await log.read(draft.log_position, watermarks, check_only=draft.is_full))
@@ -119,13 +128,15 @@ class PageReader:
 
             if draft.needs_entries and not draft.needs_records(watermarks):
                 await self._add_entries(draft, get, watermarks)
-            return None if draft.needs_entries or draft.needs_records(watermarks) else draft.finish(watermarks, now_ms)
+            if draft.needs_entries or draft.needs_records(watermarks):
+                return None
+            return await self._finish(draft, view, watermarks, now_ms)
 
         async def read_pages(view: StoreView) -> list[SharedPage | CursorExpiredError | None]:
             watermarks = await view.log_watermarks()
             log = self._log.reading_from(_remember(view.log_headers), _remember(view.log_records))
             get = _remember(partial(self._measure, view.get))
-            return [await read_page(Draft(request, self.page_bytes), log, get, watermarks) for request in requests]
+            return [await read_page(Draft(each, self.page_bytes), view, log, get, watermarks) for each in requests]
 
         with outcome_not_applied():
             pages: list[SharedPage | CursorExpiredError | None] = await self._in_snapshot(read_pages)
@@ -145,7 +156,7 @@ class PageReader:
                 await self._fill(draft, log, partial(self._measure, view.get), end, may_pause=False)
             except CursorExpiredError as error:
                 return error
-            return draft.finish(end, now_ms)
+            return await self._finish(draft, view, end, now_ms)
 
         with outcome_not_applied():
             now_ms = self._now_ms()
@@ -156,6 +167,22 @@ class PageReader:
             now_ms = self._now_ms()
             page: SharedPage | CursorExpiredError = await self._in_snapshot(finish)
         return page
+
+    async def _finish(self, draft: Draft, view: StoreView, watermarks: HighWatermarks, time_ms: int) -> SharedPage:
+        """Return the page that ends in a snapshot, with the time of its newest write and the keys that are in doubt."""
+        page = draft.finish(watermarks, time_ms)
+        if page.more or not page.changes:
+            return page
+
+        # A version from a clock that is ahead must not end other keys early.
+        newest = max(version_stamp(change.entry.version) for change in page.changes)
+        page = page._replace(newest_ms=min(version_ms(newest), self._now_ms()))
+
+        after_ms = draft.request.renewed_until_ms
+        if after_ms is None or page.newest_ms <= after_ms:
+            return page
+        found = await read_expiring(view, after_ms, page.newest_ms)
+        return page._replace(expiring=found and {key: found[key] for key in filter(draft.matches, found)})
 
     async def _fill(
         self, draft: Draft, log: ChangeLogReader, get: _Get, watermarks: HighWatermarks, *, may_pause: bool
@@ -182,23 +209,35 @@ class PageReader:
         draft.add_entries(keys, await get(keys), watermarks)
 
     async def hide_renewed(self, page: SharedPage, backlog: KeyBacklog) -> SharedPage:
-        """Leave out the expired keys whose renewal was still queued, and store these renewals."""
-        if not (page.expired_keys and backlog.may_exist):
+        """Store the queued renewals of the page's expired and expiring keys.
+
+        Leave out the expired keys that were renewed. In `expiring`, keep only the keys that may have been.
+        """
+        if not ((page.expired_keys or page.expiring) and backlog.may_exist):
             return page
 
-        await backlog.store_keys(page.expired_keys)
+        suspects = {*page.expired_keys, *(page.expiring or ())}
+        await backlog.store_keys(sorted(suspects))
         current: dict[str, Entry] = {}
         with outcome_not_applied():
-            for keys in batched(page.expired_keys, _MAX_KEYS_PER_TRANSACTION, strict=False):
+            for keys in batched(suspects, _MAX_KEYS_PER_TRANSACTION, strict=False):
                 current |= (await read_versions(self._transact, keys)).entries
 
+        # Only unconditional writes are queued, and each of them gives its key a new base. So a counter that starts
+        # again right after its expiry does not count.
+        expiring = page.expiring and {
+            key: version
+            for key, version in page.expiring.items()
+            if key in current and version_base(current[key].version) > version_base(version)
+        }
+        expired_keys = current.keys() & page.expired_keys
         renewed_keys = {
             change.key
             for change in page.changes
-            if change.key in current and is_newer(current[change.key], change.entry.version)
+            if change.key in expired_keys and is_newer(current[change.key], change.entry.version)
         }
         changes = [change for change in page.changes if change.key not in renewed_keys]
-        return page._replace(changes=changes, missed_keys=[*page.missed_keys, *sorted(renewed_keys)])
+        return page._replace(changes=changes, missed_keys=[*page.missed_keys, *sorted(renewed_keys)], expiring=expiring)
 
     async def _measure(self, get: _Get, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Call `get`, and let its time decide how many keys the next page reads."""

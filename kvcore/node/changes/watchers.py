@@ -25,7 +25,8 @@ class Page(msgspec.Struct, frozen=True):
     Only watchers with the same position and the same prefix get the same page.
 
     Attributes:
-        time_ms: Unless there are `more`, the copy has all writes that were acknowledged before this time. It can be 0.
+        time_ms: Unless there are `more`, the copy has the renewal of every key that would expire by this time, and none
+            of the changes is later. It can be 0.
         log_end: The `Position.progress` at the end of the log.
         missed_keys: A sample of the keys that are left out because they have changed again.
         encoded: The changes in each format that was sent, so that the work for each further watcher does not depend on
@@ -45,6 +46,8 @@ class Watcher(msgspec.Struct, eq=False):
     """A waiting call of `Feed.read`. Its position also advances past changes that do not match its prefix.
 
     Attributes:
+        renewed_until_ms: A key with its prefix that expires by this time has no renewal in the queue. It is None if the
+            caller does not use `Page.time_ms`.
         missed_keys: A sample of the keys that it has missed during this call.
         lane: Watchers share a page only within a lane. See `Group.split`.
         needs_long_page: A short page was not enough.
@@ -57,6 +60,7 @@ class Watcher(msgspec.Struct, eq=False):
     values: bool
     deadline_at: float
     result: asyncio.Future[Page | Exception] | None
+    renewed_until_ms: int | None = None
     missed_keys: tuple[str, ...] = ()
     lane: int = 0
     needs_long_page: bool = False
@@ -93,11 +97,19 @@ class Group(NamedTuple):
         """Higher for a group that is nearer to the end of the log."""
         return self.position.progress, self.limit
 
-    @property
-    def request(self) -> PageRequest:
-        """What the watchers want together."""
+    def build_request(self, stored: StoredBacklog | None) -> PageRequest:
+        """Return what the watchers want together. For `stored`, see `deliver`."""
         prefixes = {watcher.prefix for watcher in self.watchers}
-        return PageRequest(self.position, self.limit, prefixes, any(watcher.values for watcher in self.watchers))
+        values = any(watcher.values for watcher in self.watchers)
+        if stored is None:
+            return PageRequest(self.position, self.limit, prefixes, values)
+
+        times_ms = (
+            max(watcher.renewed_until_ms, stored.get_time_ms(watcher.prefix))
+            for watcher in self.watchers
+            if watcher.renewed_until_ms is not None
+        )
+        return PageRequest(self.position, self.limit, prefixes, values, min(times_ms, default=None))
 
     def fail(self, error: Exception) -> None:
         """Let each watcher raise an error."""
@@ -128,11 +140,14 @@ def deliver(watchers: Sequence[Watcher], shared: SharedPage, stored: StoredBackl
     prefixes = {watcher.prefix for watcher in watchers} if shared.changes or more else set()
     changes = _group_by_prefix(shared.changes, attrgetter("key"), prefixes)
     missed_keys = _group_by_prefix(shared.missed_keys, str, prefixes)
+    doubtful = prefixes if shared.expiring is None else _group_by_prefix(list(shared.expiring), str, prefixes)
     due_at = asyncio.get_running_loop().time() - (_SEARCH_S if more else 0)
 
     due: dict[tuple[str, tuple[str, ...]], list[Watcher]] = {}
     for watcher in watchers:
         watcher.position = shared.position
+        if watcher.renewed_until_ms and watcher.prefix not in doubtful:  # so that the next page checks only later keys
+            watcher.renewed_until_ms = max(watcher.renewed_until_ms, shared.newest_ms)
         if watcher.prefix in missed_keys:
             watcher.missed_keys = tuple(missed_keys[watcher.prefix][:MAX_MISSED_KEYS])
         if watcher.prefix in changes or watcher.deadline_at <= due_at or not watcher.limit or wake_all:
@@ -146,7 +161,12 @@ def deliver(watchers: Sequence[Watcher], shared: SharedPage, stored: StoredBackl
         arrived = {change.key for change in own_changes} if sample else ()
         missing = tuple(key for key in sample if key not in arrived)
         time_ms = shared.time_ms if stored is None else stored.get_time_ms(prefix)
-        page = Page(own_changes, shared.position, more, time_ms, log_end, missing)
+        is_in_doubt = prefix in doubtful
+        if not is_in_doubt:
+            time_ms = max(time_ms, shared.newest_ms)
+
+        has_later_writes = is_in_doubt and bool(own_changes)
+        page = Page(own_changes, shared.position, more or has_later_writes, time_ms, log_end, missing)
         for watcher in sharers:
             watcher.resolve(page)
 

@@ -59,6 +59,7 @@ class Backlog:
 
     Attributes:
         may_exist: This node or another one may have queued writes. Otherwise the methods do nothing.
+        may_lag: The store may lack accepted writes even right after one of the methods, because nodes go on queueing.
         has_queue: This node has a queue. Otherwise it cannot wait for the workers, and sees only the pinned writes.
         inherited: Stores the pins from before a failover, if the cache keeps them. Its `run` must run too.
         started: Set once `run` has tried to find out whether writes from before the start are still queued.
@@ -83,6 +84,7 @@ class Backlog:
         self._deadline_s = max(settings.limits.write_deadline_s, PAGE_DEADLINE_S)
         self._cache = cache
         self._pins = cache.pins if self.may_exist else None
+        self.may_lag = self._pins is not None
         self._drain = None if queue is None else QueueDrain(queue, clock)
         self._direct_writer = direct_writer
         self._now_s = asyncio.get_running_loop().time

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.changelog import RecordId, StoreView, read_in_snapshot
+from kvcore.backends.changelog import RecordId, StoreView, read_expiring, read_in_snapshot
 from kvcore.backends.factory import require
 from kvcore.backends.store import MAX_KEY_BYTES, Store
 from kvcore.model import ZERO, Entry, Mutation, Version, successor, version_at
@@ -251,6 +251,21 @@ class ChangeLogTests(StoreFixtures):
             pytest.fail(_BLOCKS_WRITES)
         finally:
             await asyncio.gather(*writers, return_exceptions=True)
+
+    async def test_a_snapshot_lists_the_keys_that_expire_in_a_span(
+        self, store: Store, prefix: str, write: Write
+    ) -> None:
+        """The span excludes its start and includes its end. A key that was renewed or deleted is not listed."""
+        log = require(store, Capability.CHANGES)
+        start_ms = await store.now_ms() + 3_600_000
+        keys = [f"{prefix}{number}" for number in range(6)]
+        await write(store, {key: Entry(version(1), b"x", expires_at_ms=start_ms + n) for n, key in enumerate(keys)})
+        await write(store, {keys[2]: Entry(version(2), b"x", expires_at_ms=start_ms + 9), keys[3]: Entry(version(2))})
+
+        found = await read_in_snapshot(log, lambda view: read_expiring(view, start_ms, start_ms + 4))
+        if found is None:
+            skip_without("`StoreView.expiring`", "the keys that expire")
+        assert {key: found[key] for key in keys if key in found} == dict.fromkeys((keys[1], keys[4]), version(1))
 
     async def test_a_snapshot_ends_if_its_reader_raises(self, store: Store, prefix: str, write: Write) -> None:
         """The exception is passed on, and later reads see later writes."""

@@ -9,7 +9,16 @@ import psycopg
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.plugin import MAX_READ_BYTES, ChangeRecord, ChangeRecordHeader, Entry, HighWatermarks, RecordId
+from kvcore.plugin import (
+    MAX_EXPIRING_KEYS,
+    MAX_READ_BYTES,
+    ChangeRecord,
+    ChangeRecordHeader,
+    Entry,
+    HighWatermarks,
+    RecordId,
+    Version,
+)
 from kvcore_store_cockroach.connection import COMMIT, Connection
 from kvcore_store_cockroach.pipeline import Statement
 from kvcore_store_cockroach.sql import Int8Array, TextArray
@@ -67,6 +76,13 @@ class Reads:
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         """Return records of the change log."""
         return [dict(zip(*row, strict=True)) if row else None for row in await self._by_id("log_records", ids)]
+
+    async def expiring(self, after_ms: int, until_ms: int) -> dict[str, Version] | None:
+        """Return the keys that expire within a span of time, or None if they are too many."""
+        limits = {"limit": Int8(MAX_EXPIRING_KEYS + 1), "max_bytes": Int8(MAX_READ_BYTES)}
+        rows = await self._run("expiring", {"after_ms": Int8(after_ms), "until_ms": Int8(until_ms), **limits})
+        versions = {row[0]: row[1] for row in rows}
+        return None if len(rows) > MAX_EXPIRING_KEYS or None in versions else versions
 
     async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
         """Run a statement on rows of `kvcore_changes`. Return each row without its id, or None if it is missing."""

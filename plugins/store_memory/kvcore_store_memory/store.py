@@ -7,12 +7,15 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import islice
 from typing import ClassVar, Final
 
 import msgspec
 from sortedcontainers import SortedList
 
 from kvcore.plugin import (
+    MAX_EXPIRING_KEYS,
+    MAX_READ_BYTES,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -42,7 +45,7 @@ from kvcore.plugin import (
     version_ms,
     version_stamp,
 )
-from kvcore_store_memory.expiry_heap import ExpiryHeap
+from kvcore_store_memory.expiry_index import ExpiryIndex
 
 _MAX_SCAN_KEYS: Final = 10_000
 """Maximum number of keys that one call of `scan` reads, since the event loop waits for it."""
@@ -68,9 +71,9 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         self._results: dict[bytes, bytes] = {}
         self._prefix_fences: list[tuple[Version, str]] = []
         """The version and the prefix of each prefix fence, sorted by version."""
-        self._expiring: ExpiryHeap[str] = ExpiryHeap()
-        self._tombstones: ExpiryHeap[str] = ExpiryHeap()
-        self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
+        self._expiring: ExpiryIndex[str] = ExpiryIndex()
+        self._tombstones: ExpiryIndex[str] = ExpiryIndex()
+        self._result_times: ExpiryIndex[bytes] = ExpiryIndex()
         self._live_keys: SortedList[str] = SortedList()
         """The keys that are not tombstones. Python's order of strings is the byte order of UTF-8."""
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
@@ -184,6 +187,13 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
 
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         return [self._log[number][1] if number in self._log else None for _, number in ids]
+
+    async def expiring(self, after_ms: int, until_ms: int) -> dict[str, Version] | None:
+        """Do the same as `StoreView.expiring`."""
+        keys = list(islice(self._expiring.find(until_ms + 1, after_ms + 1), MAX_EXPIRING_KEYS + 1))
+        if len(keys) > MAX_EXPIRING_KEYS or sum(map(len, keys)) > MAX_READ_BYTES:
+            return None
+        return {key: self._entries[key].version for key in keys}
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         for _, number in ids:

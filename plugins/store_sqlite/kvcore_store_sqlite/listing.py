@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import apsw
 
-from kvcore.plugin import KeyMetadata, KeyRange, ScanPage, strip_labels
+from kvcore.plugin import MAX_EXPIRING_KEYS, MAX_READ_BYTES, KeyMetadata, KeyRange, ScanPage, Version, strip_labels
 from kvcore_store_sqlite.checksums import damaged_entry, decode_metadata
 from kvcore_store_sqlite.damage import KnownDamage
-from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES
+from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES, TABLES
 from kvcore_store_sqlite.sql import statement
 
 _MAX_KEYS: Final = 4_000
@@ -111,3 +111,17 @@ def _lacks_value(connection: apsw.Connection, table: str, key: bytes) -> bool:
     with suppress(apsw.CorruptError):  # a damaged page outside the range hides no key of the range
         return not connection.execute(statement("has_value", table), (key,)).get
     return False
+
+
+def find_expiring(connection: apsw.Connection, after_ms: int, until_ms: int) -> dict[str, Version] | None:
+    """Do the same as `StoreView.expiring`."""
+    versions: dict[str, Version] = {}
+    size_bytes = 0
+    for table in TABLES:
+        with closing(connection.execute(statement("expiring", table), {"after": after_ms, "until": until_ms})) as rows:
+            for key, version in rows:
+                versions[key] = version
+                size_bytes += len(key)
+                if len(versions) > MAX_EXPIRING_KEYS or size_bytes > MAX_READ_BYTES:
+                    return None
+    return versions

@@ -194,6 +194,11 @@ class SqliteStore(Store, Status):
         with self._damage.reading():
             return [changelog.read_record(self._reader, number, self._damage) for _, number in ids]
 
+    async def expiring(self, after_ms: int, until_ms: int) -> dict[str, Version] | None:
+        """Return the keys that expire within a span of time, or None if they are too many."""
+        with self._damage.reading():
+            return listing.find_expiring(self._reader, after_ms, until_ms)
+
     async def log_snapshot[T](self, read: Callable[[SqliteStore], Awaitable[T]]) -> T:
         """Call `read` in one read transaction, so that it does not see a commit that the thread finishes meanwhile."""
         with self._damage.reading():

@@ -60,7 +60,7 @@ async def test_keeps_nothing_of_replaced_and_purged_entries() -> None:
     store = MemoryStore(now_ms=lambda: now_ms)
     for number in range(1, 100):
         await store.apply([Mutation("key", Entry(version(number), b"", expires_at_ms=number))])
-    assert len(store._expiring._heap) <= 2
+    assert len(store._expiring._sorted) == 1
     now_ms = 99
     await store.purge(version(2**96 - 1), 9)
-    assert not any((store._entries, store._live_keys, store._expiring._heap, store._tombstones._heap))
+    assert not any((store._entries, store._live_keys, store._expiring._sorted, store._tombstones._sorted))
