@@ -1,17 +1,18 @@
 """The keys of a mirror, without I/O.
 
-Changes are *staged* until the feed has reached a moment, and are then *committed* together. A commit publishes a new
-frozendict, so readers need no lock, and never see a part of a transaction.
+Changes are *staged* until the feed has reached a moment, and are then *committed* together. So readers never see a
+part of a transaction.
 """
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
 
 from kvcore.client._decoding import decode_or_default
+from kvcore.client._mirror_items import MirrorItems, Update
 from kvcore.client._snapshot import Moment
 from kvcore.errors import ResponseTooLargeError, UnreadableValueError
 from kvcore.wire.changes import Change
@@ -44,39 +45,23 @@ def have_same_content(old: Record | None, new: Record | None) -> bool:
     return old.value.data == new.value.data and old.value.media_type == new.value.media_type
 
 
-class _ItemsWithErrors(frozendict[str, Any]):
-    """The valid items. Asking for another key that exists raises its error, so that the key does not look deleted."""
-
-    errors: Mapping[str, Exception] = frozendict()
-
-    def __missing__(self, key: str) -> NoReturn:
-        error = self.errors.get(key) or KeyError(key)
-        raise type(error)(*error.args)  # a new error, or its traceback would grow with each read
-
-    def __contains__(self, key: object) -> bool:
-        return key in self.errors or super().__contains__(key)
-
-    def get(self, key: str, default: Any = None, /) -> Any:
-        return self[key] if key in self else default
-
-
 class MirrorCopy:
-    """The copy of a prefix. One thread changes it, and any thread may read `items` and `errors`.
+    """The copy of a prefix. One thread at a time may change it, and any thread may read `items`.
 
     It begins with a *reload*: the staged keys replace all keys at the next commit. A copy can start from the `earlier`
     copy of a parent process, even if the fork has interrupted a commit.
     """
 
     def __init__(self, prefix: str, type_: Any, max_bytes: int, earlier: MirrorCopy | None = None) -> None:
-        self.items: frozendict[str, Any] = earlier.items if earlier else frozendict()
-        self.errors: frozendict[str, Exception] = earlier.errors if earlier else frozendict()
+        self.items = MirrorItems()
+        self.errors: frozendict[str, Exception] = earlier.items.get_errors() if earlier else frozendict()
+        if earlier:
+            self.items.apply(Update(dict(earlier.items.freeze().items()), (), self.errors, replaces_all=True))
         self._prefix = prefix
         self._type = type_
         self._max_bytes = max_bytes
 
         self._records: dict[str, Record] = dict(earlier._records) if earlier else {}  # noqa: SLF001 - of this class
-        self._items: dict[str, Any] = {}
-        self._errors: dict[str, Exception] = {}
         self._expiries: dict[str, datetime] = {}
         self.next_expiry: datetime | None = None  # no key expires earlier
         self.reload()
@@ -93,10 +78,17 @@ class MirrorCopy:
         Raises:
             ResponseTooLargeError: the keys no longer fit. Call `reload`.
         """
+        self._stage_records((change.key, self._read_change(change)) for change in changes)
+
+    def stage_repairs(self, values: Mapping[str, Value]) -> None:
+        """Do the same for values that the node can read again. Ignore a value whose key has changed meanwhile."""
+        versions = self.list_unreadable()
+        repaired = (key for key, value in values.items() if versions.get(key) == value.version)
+        self._stage_records((key, self._build_record(key, values[key])) for key in repaired)
+
+    def _stage_records(self, records: Iterable[tuple[str, Record | None]]) -> None:
         committed = {} if self._is_reloading else self._records
-        for change in changes:
-            key = change.key
-            record = self._build_record(change)
+        for key, record in records:
             self._size_bytes += _measure(key, record) - _measure(key, self._staged.pop(key, committed.get(key)))
             if record is not None or key in committed:
                 self._staged[key] = record
@@ -111,11 +103,27 @@ class MirrorCopy:
     def commit(self, moment: Moment) -> list[Difference]:
         """Apply the staged changes, drop the keys that have expired at this moment, and return what differs."""
         staged, self._staged = self._staged, {}
-        is_outdated = self._is_reloading
+        replaces_all = self._is_reloading
         if self._is_reloading:
             staged = dict.fromkeys(key for key in self._records if key not in staged) | staged
             self._is_reloading = False
+        self._stage_expiries(staged, moment)
 
+        differences: list[Difference] = []
+        changed: dict[str, Record | None] = {}
+        for key, record in staged.items():
+            old = _get_valid(self._records.get(key))
+            if self._put(key, record) or replaces_all:
+                changed[key] = record
+            if not have_same_content(old, new := _get_valid(record)):
+                differences.append((key, old, new))
+
+        if changed or replaces_all:
+            self._publish(changed, replaces_all=replaces_all)
+        return differences
+
+    def _stage_expiries(self, staged: dict[str, Record | None], moment: Moment) -> None:
+        """Note when the staged keys expire, and add the deletion of each key that has expired."""
         for key, record in staged.items():
             expires_at = record.value.expires_at if record else None
             if expires_at is None:
@@ -133,45 +141,45 @@ class MirrorCopy:
                 del self._expiries[key]
             self.next_expiry = min(self._expiries.values(), default=None)
 
-        differences: list[Difference] = []
-        for key, record in staged.items():
-            old = _get_valid(self._records.get(key))
-            is_outdated |= self._put(key, record)
-            if not have_same_content(old, new := _get_valid(record)):
-                differences.append((key, old, new))
-
-        if is_outdated:
-            self._publish()
-        return differences
-
     def _put(self, key: str, record: Record | None) -> bool:
         """Replace or remove the record of a key. Return False if readers see no difference."""
         old = self._records.get(key)
-        self._errors.pop(key, None)
         if record is None:
             self._records.pop(key, None)
-            self._items.pop(key, None)
             return old is not None
 
         self._records[key] = record
         if record.error is None:
-            self._items[key] = record.item
             return old is None or old.error is not None or old.item is not record.item
 
         record.last_valid = _get_valid(old)
-        self._items.pop(key, None)
-        self._errors[key] = record.error
         return True
 
-    def _build_record(self, change: Change) -> Record | None:
-        """Return the record of a change, or None for a deletion. A renewal keeps the item of the key."""
-        key = change.key
+    def _publish(self, changed: Mapping[str, Record | None], *, replaces_all: bool) -> None:
+        items = {key: record.item for key, record in changed.items() if record and record.error is None}
+        new_errors = {key: record.error for key, record in changed.items() if record and record.error is not None}
+        if replaces_all or new_errors or any(key in self.errors for key in changed):
+            kept_errors = {} if replaces_all else {key: self.errors[key] for key in self.errors if key not in changed}
+            self.errors = frozendict(kept_errors | new_errors)
+        self.items.apply(Update(items, changed.keys() - items.keys(), self.errors, replaces_all))
+
+    def list_unreadable(self) -> dict[str, str]:
+        """Return the keys whose values the node could not read, with their versions, unless they have changed since."""
+        if self._is_reloading:
+            return {}
+        keys = (key for key, error in self.errors.items() if isinstance(error, UnreadableValueError))
+        return {key: self._records[key].value.version for key in keys if key not in self._staged}
+
+    def _read_change(self, change: Change) -> Record | None:
+        """Return the record of a change, or None for a deletion."""
         if change.unreadable:
             unknown = Value(data=b"", media_type="", version=change.version, expires_at=change.expires_at)
             return Record(unknown, error=UnreadableValueError(change.unreadable))
-        if (value := change.value) is None:
-            return None
+        value = change.value
+        return None if value is None else self._build_record(change.key, value)
 
+    def _build_record(self, key: str, value: Value) -> Record:
+        """Return the record of a value. A renewal keeps the item of the key."""
         record = Record(value, item=value)
         if self._type is UNSET:
             return record
@@ -185,13 +193,6 @@ class MirrorCopy:
         except Exception as error:  # noqa: BLE001 - the application's class can raise anything
             record.error = msgspec.ValidationError(f"the value of {key!r} does not match the type: {error!r}")
         return record
-
-    def _publish(self) -> None:
-        errors = frozendict(self._errors)
-        items = _ItemsWithErrors(self._items) if errors else frozendict(self._items)
-        if isinstance(items, _ItemsWithErrors):
-            items.errors = errors
-        self.items, self.errors = items, errors
 
 
 def _get_valid(record: Record | None) -> Record | None:

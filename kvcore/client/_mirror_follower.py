@@ -3,19 +3,34 @@
 import logging
 import math
 import os
+import random
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import timedelta
+from itertools import count
 from typing import Any, Final, NamedTuple
 
+from kvcore.client._batch_operations import Get
 from kvcore.client._mirror_copy import Difference, MirrorCopy, Record, have_same_content
+from kvcore.client._operations import Operations
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait, backoff_s
 from kvcore.client._snapshot import Moment, catch_up
-from kvcore.errors import AccessError, CursorExpiredError, KvcoreError, ResponseTooLargeError, UnavailableError
+from kvcore.client._tracker import Tracker
+from kvcore.errors import (
+    AccessError,
+    CursorExpiredError,
+    KvcoreError,
+    ResponseTooLargeError,
+    UnavailableError,
+    copy_error,
+)
 from kvcore.wire.changes import BEGINNING, Change, ChangePage
+from kvcore.wire.kv import Value
 
 MAX_AGE_S: Final = 5.0
 _POLL_WAIT_S: Final = 1
@@ -28,6 +43,8 @@ _BACKOFF: Final = Retries(max_delay_s=2.0)
 _REFUSED_DELAY_S: Final = 10.0
 _TOO_LARGE_DELAY_S: Final = 60.0
 _WARNING_INTERVAL_S: Final = 60.0
+_REPAIR_INTERVAL_S: Final = 3.0
+_MAX_REPAIRS: Final = 200
 
 _logger: Final = logging.getLogger("kvcore.client")
 
@@ -47,10 +64,22 @@ class MirrorOptions(NamedTuple):
 
 
 class _Instant(NamedTuple):
-    """A time on two clocks, because the monotonic clock stops while the machine sleeps."""
+    """A time on two clocks, because the monotonic clock stops while the machine sleeps. `number` orders equal times."""
 
     at: float
     at_unix_s: float
+    number: int
+
+
+@dataclass(frozen=True, eq=False)
+class _Place:
+    """The cursor that the copy has reached. Each new start is another place, although its cursor is the same."""
+
+    cursor: str
+
+
+class _OvertakenError(Exception):
+    """Ends a round whose page is outdated, because another round has moved on, or the mirror has ended."""
 
 
 class _Signal:
@@ -75,10 +104,13 @@ class _Signal:
 class Follower:
     """Follows the feed for a mirror, in one process. A *round* reads pages until the copy shows a moment again.
 
+    `refresh` runs its own round, because the poll of `follow` may wait for a second, or be on a dead connection. Of two
+    pages after the same cursor, the first to arrive counts.
+
     Attributes:
         error: What all reads raise, because the mirror has ended or is too large.
         failure: Why the last round has failed.
-        round_end: Is sent after each round.
+        round_end: Is sent after each commit and each failure.
     """
 
     def __init__(self, options: MirrorOptions, earlier: Follower | None = None) -> None:
@@ -91,9 +123,14 @@ class Follower:
 
         self._options = options
         self._pid = os.getpid()
-        self._cursor = BEGINNING
-        self._confirmed: _Instant = earlier._confirmed if earlier else _Instant(-math.inf, -math.inf)  # noqa: SLF001 - of this class
-        self._asked = self._next_asked = self._now()
+        self._is_successor = earlier is not None
+        self._lock = threading.RLock()
+        self._place = _Place(BEGINNING)
+        self._numbers = count(1)
+        self._confirmed = _Instant(-math.inf, -math.inf, 0)
+        if earlier:
+            self._confirmed = earlier._confirmed._replace(number=0)  # noqa: SLF001 - of this class
+        self._repair_at = -math.inf
         self._moment: Moment | None = None
         self._is_in_outage = False
         self._warned_at: dict[str, float] = {}
@@ -120,9 +157,37 @@ class Follower:
         if not self.is_inherited:  # the fork may have left a lock held
             self.round_end.send()
 
+    def age_by(self, duration_s: float) -> None:
+        """Make the copy older, for the imitation of an outage. A page that is on its way no longer counts."""
+        with self._lock:
+            at, at_unix_s, number = self._confirmed
+            self._confirmed = _Instant(at - duration_s, at_unix_s - duration_s, number)
+            self._place = _Place(self._place.cursor)
+
+    def raise_error(self) -> None:
+        """Raise `error`, if there is one."""
+        if error := self.error:
+            raise copy_error(error) if isinstance(error, KvcoreError) else RuntimeError(str(error))
+
     def open(self) -> Steps[None]:
-        """Read the first snapshot, with the client's retries. The callback is not told of its keys."""
+        """Read the first snapshot, with the client's retries."""
         yield from self._run_round(self._options.retrier, wait_s=0)
+
+    def refresh(self) -> Steps[None]:
+        """Run rounds, with the client's retries, until the copy is as new as this call."""
+        called = self._now()
+        may_start_again = True
+        self.raise_error()
+        while self._confirmed.number < called.number:
+            try:
+                yield from self._run_round(self._options.retrier, wait_s=0)
+            except CursorExpiredError:
+                if not may_start_again:
+                    raise
+                may_start_again = False
+            self.raise_error()
+            if self.is_inherited:
+                raise RuntimeError("the process has forked during `refresh`: call it again")
 
     def follow(self) -> Steps[None]:
         """Run rounds until the mirror ends."""
@@ -132,12 +197,13 @@ class Follower:
             started_at = clock()
             timeout_s = _POLL_TIMEOUT_S * min(failures + 1, 10)
             retries = Retries(tries=1, try_timeout_s=timeout_s, deadline_s=max(60, self._options.retries.deadline_s))
+            retrier = self._options.retrier.with_retries(retries, is_urgent=True)
             try:
-                differences = yield from self._run_round(
-                    self._options.retrier.with_retries(retries, is_urgent=True),
+                yield from self._run_round(
+                    retrier,
                     wait_s=0 if failures or self.age_s > 2 * _POLL_WAIT_S or self._is_expiry_due() else _POLL_WAIT_S,
                 )
-                self._add_differences(differences)
+                yield from self._read_unreadable(retrier)
                 failures = 0
                 pause_s = max(0.0, started_at + _MIN_ROUND_S - clock())
             except KvcoreError as error:
@@ -145,14 +211,13 @@ class Follower:
                 pause_s = self._handle_failure(error, failures)
 
             if not self._must_stop():
-                self.round_end.send()
                 yield pause_s
 
     def _must_stop(self) -> bool:
         return self.has_ended or self.is_inherited
 
     def _now(self) -> _Instant:
-        return _Instant(self._options.clock(), time.time())
+        return _Instant(self._options.clock(), time.time(), next(self._numbers))
 
     def _is_expiry_due(self) -> bool:
         """Return True if a key has probably expired by now. Only the node's time decides that, so ask at once."""
@@ -161,15 +226,57 @@ class Follower:
             return False
         return expiry - moment.time <= timedelta(seconds=self.age_s)
 
-    def _run_round(self, retrier: Retrier, *, wait_s: int) -> Steps[list[Difference]]:
-        prefix = self._options.prefix
-        self._next_asked = self._now()
-        moment = yield from catch_up(retrier, prefix, self._cursor, self._stage, 0, wait_s=wait_s)
+    def _run_round(self, retrier: Retrier, *, wait_s: int) -> Steps[None]:
+        """Read pages until the copy shows a moment, or until another round has moved the cursor."""
+        place, asked = self._place, self._now()
 
+        def apply(page: ChangePage) -> bool:
+            nonlocal place, asked
+            with self._changing(place):
+                self.copy.stage(page.changes)
+                if self._options.record_changes:
+                    self._options.record_changes(page.changes)
+                if page.cursor != place.cursor:
+                    place = self._place = _Place(page.cursor)
+                if not page.more:
+                    self._commit(Moment(page.cursor, page.time), asked)
+
+            # The copy is as new as the request for a page. The time of the response would prove nothing, because a
+            # proxy can delay it.
+            asked = self._now()
+            return True
+
+        with suppress(_OvertakenError):
+            try:
+                yield from catch_up(retrier, self._options.prefix, place.cursor, apply, 0, wait_s=wait_s)
+            except (CursorExpiredError, ResponseTooLargeError) as error:
+                with self._changing(place):
+                    self._reload(error)
+                raise
+
+    @contextmanager
+    def _changing(self, place: _Place) -> Iterator[None]:
+        """Let a round change the copy, unless another round has changed it since the first one was at `place`."""
+        if self._must_stop():  # before the lock, which a fork may have left held
+            raise _OvertakenError
+        with self._lock:
+            if place is not self._place:
+                raise _OvertakenError
+            yield
+
+    def _reload(self, error: KvcoreError) -> None:
+        self._place = _Place(BEGINNING)
+        self.copy.reload()
+        if isinstance(error, ResponseTooLargeError):
+            self.error = error
+
+    def _commit(self, moment: Moment, asked: _Instant) -> None:
         known_errors = self.copy.errors
         differences = self.copy.commit(moment)
-        self._moment = moment
-        self._confirmed = self._asked
+        if self.has_committed or self._is_successor:  # the callback is not told of the first keys
+            self._add_differences(differences)
+        if asked.number > self._confirmed.number:  # two rounds can both find that nothing has changed
+            self._moment, self._confirmed = moment, asked
         self.has_committed = True
         self.failure = None
         if isinstance(self.error, ResponseTooLargeError):
@@ -177,26 +284,30 @@ class Follower:
 
         if self._is_in_outage:
             self._is_in_outage = False
-            _logger.warning("The mirror of %r is current again", prefix)
+            _logger.warning("The mirror of %r is current again", self._options.prefix)
         if self.copy.errors is not known_errors and (keys := self.copy.errors.keys() - known_errors.keys()):
             self.warn(
                 "The mirror of %r leaves out an invalid value, and its `errors` has all of them: %s",
                 self.copy.errors[min(keys)],
             )
-        return differences
+        self.round_end.send()
 
-    def _stage(self, page: ChangePage) -> bool:
-        if self._must_stop():
-            raise UnavailableError("the mirror has ended")
+    def _read_unreadable(self, retrier: Retrier) -> Steps[None]:
+        """Ask again for values that the node could not read. A repair, such as a new encryption key, is no change."""
+        if not self.copy.errors or self._options.clock() < self._repair_at:
+            return
+        self._repair_at = self._options.clock() + _REPAIR_INTERVAL_S
 
-        self.copy.stage(page.changes)
-        if self._options.record_changes:
-            self._options.record_changes(page.changes)
-        self._cursor = page.cursor
-        # Note when this page was requested, and when the next one will be. The time of the response would prove
-        # nothing, because a proxy can delay it.
-        self._asked, self._next_asked = self._next_asked, self._now()
-        return True
+        with self._lock:
+            keys = list(self.copy.list_unreadable())
+        keys = random.sample(keys, min(len(keys), _MAX_REPAIRS))  # so that lasting damage does not hide a repair
+        with suppress(KvcoreError, _OvertakenError):  # the next round reports a failure
+            results = yield from Operations(retrier, Tracker()).batch(map(Get, keys), from_store=True)
+            values = {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value)}
+            if values:
+                self._repair_at = -math.inf
+                with self._changing(self._place):
+                    self.copy.stage_repairs(values)
 
     def _handle_failure(self, error: KvcoreError, failures: int) -> float:
         """Note why a round has failed, and return how long to pause."""
@@ -204,16 +315,11 @@ class Follower:
             return 0.0
 
         self.failure = error
+        self.round_end.send()
         if isinstance(error, AccessError):
             _logger.error("The mirror of %r has ended: %s", self._options.prefix, error)
             self.end(error)
             return 0.0
-
-        if isinstance(error, CursorExpiredError | ResponseTooLargeError):
-            self._cursor = BEGINNING
-            self.copy.reload()
-        if isinstance(error, ResponseTooLargeError):
-            self.error = error
 
         if not self._is_in_outage and (self.error or self.age_s > MAX_AGE_S):
             self._is_in_outage = True

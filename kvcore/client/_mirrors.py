@@ -19,9 +19,10 @@ from typing import Any, Final, NoReturn, Self, overload
 lazy import asyncio
 
 from kvcore.client._mirror_follower import MAX_AGE_S, Follower, MirrorOptions
+from kvcore.client._mirror_items import MISSING, MirrorItems
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Steps
-from kvcore.errors import KvcoreError, UnavailableError, copy_error
+from kvcore.errors import UnavailableError
 
 _CHECK_INTERVAL_S: Final = 0.1
 """Reads rely on the last `_check` for this long, because its system call takes much longer than a read."""
@@ -36,6 +37,7 @@ class _BaseMirror[T](Mapping[str, T]):
         self._options = options
         self._closers = closers
         self._follower = Follower(options)
+        self._items = self._follower.copy.items
         self._start_lock = PerProcess(threading.RLock)
         self._is_open = False
         self._awaited: tuple[Follower, float] | None = None  # until when reads wait for an old copy
@@ -44,7 +46,7 @@ class _BaseMirror[T](Mapping[str, T]):
     def copy(self) -> frozendict[str, T]:
         """Return all keys and their values at one moment, in which no transaction is split. It never changes.
 
-        This takes no longer than the read of one key. Use it to read keys that must agree.
+        Use it to read keys that must agree. The first call after a change copies all keys, and so does a loop.
 
         Raises:
             UnavailableError: the copy is too old.
@@ -52,9 +54,7 @@ class _BaseMirror[T](Mapping[str, T]):
             ResponseTooLargeError: the prefix has grown beyond `max_bytes`.
             RuntimeError: the mirror or its client is closed.
         """
-        if not self._checked_at <= time.time() < self._check_again_at:
-            self._check()
-        return self._follower.copy.items
+        return self._get_items().freeze()
 
     @property
     def age_s(self) -> float:
@@ -67,8 +67,7 @@ class _BaseMirror[T](Mapping[str, T]):
 
         `in` finds these keys, but iteration and `len` leave them out, so that one value does not stop all others.
         """
-        self.copy()
-        return self._follower.copy.errors
+        return self._get_items().get_errors()
 
     def close(self) -> None:
         """Stop following. No further call of the callback begins, and reads raise RuntimeError."""
@@ -77,11 +76,15 @@ class _BaseMirror[T](Mapping[str, T]):
         self._check_again_at = 0.0
 
     def __getitem__(self, key: str) -> T:
-        if not self._checked_at <= time.time() < self._check_again_at:  # as in `copy`, whose call would double the cost
+        if not self._checked_at <= time.time() < self._check_again_at:  # a call of `_get_items` would double the cost
             self._check()
-        return self._follower.copy.items[key]  # type: ignore[no-any-return]  # the copy has decoded it as `T`
-
-    # The methods of `Mapping` would read the keys one by one, each from another moment.
+        try:
+            return self._items.fast[key]  # type: ignore[no-any-return]  # the copy has decoded it as `T`
+        except KeyError:
+            item: T = self._items.find(key)
+            if item is MISSING:
+                raise
+            return item
 
     @overload
     def get(self, key: str, /) -> T | None: ...
@@ -89,7 +92,13 @@ class _BaseMirror[T](Mapping[str, T]):
     def get[Default](self, key: str, /, default: T | Default) -> T | Default: ...
     def get(self, key: str, /, default: Any = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist."""
-        return self.copy().get(key, default)
+        items = self._get_items()
+        item = items.fast.get(key, MISSING)
+        if item is MISSING:
+            item = items.find(key)
+        return default if item is MISSING else item
+
+    # The methods of `Mapping` would read the keys one by one, each from another moment.
 
     def keys(self) -> KeysView[str]:
         """Return the keys of `copy()`."""
@@ -104,13 +113,14 @@ class _BaseMirror[T](Mapping[str, T]):
         return self.copy().items()
 
     def __contains__(self, key: object) -> bool:
-        return key in self.copy()
+        items = self._get_items()
+        return key in items.fast or items.has(key)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.copy())
 
     def __len__(self) -> int:
-        return len(self.copy())
+        return self._get_items().count()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._options.prefix!r})"
@@ -124,14 +134,18 @@ class _BaseMirror[T](Mapping[str, T]):
         self._closers.add(self.close)
         self._start(self._follower)
 
+    def _get_items(self) -> MirrorItems:
+        if not self._checked_at <= time.time() < self._check_again_at:
+            self._check()
+        return self._items
+
     def _check(self) -> None:
         """Raise an error unless the copy may be read."""
         follower = self._get_follower()
         if follower.age_s > MAX_AGE_S:
             self._wait_for_copy(follower)
 
-        if error := follower.error:
-            raise copy_error(error) if isinstance(error, KvcoreError) else RuntimeError(str(error))
+        follower.raise_error()
 
         age_s = follower.age_s
         if age_s <= MAX_AGE_S:
@@ -155,7 +169,7 @@ class _BaseMirror[T](Mapping[str, T]):
                 successor = Follower(self._options, follower)
                 with suppress(RuntimeError):  # no event loop runs, or no thread can start: the copy just gets older
                     self._start(successor)
-                    self._follower = successor
+                    self._follower, self._items = successor, successor.copy.items
             return self._follower
 
     def _start(self, follower: Follower) -> None:
@@ -185,9 +199,19 @@ class Mirror[T](_BaseMirror[T]):
             raise TypeError("an async `on_change` needs the mirror of an AsyncClient")
 
         super().__init__(options, closers)
+        self._run_once = run_once
         self._run = run
         run_once(self._follower.open())
         self._begin()
+
+    def refresh(self) -> None:
+        """Return when the mirror has every write that was acknowledged before this call. That takes a request.
+
+        Raises:
+            UnavailableError: the node cannot say what has changed. The mirror stays as it is.
+            AccessError, ResponseTooLargeError, RuntimeError: as for `copy`.
+        """
+        self._run_once(self._get_follower().refresh())
 
     def __enter__(self) -> Self:
         return self
@@ -249,6 +273,10 @@ class AsyncMirror[T](_BaseMirror[T]):
         self._run_once = run_once
         self._run = run
         self._task: asyncio.Task[None] | None = None
+
+    async def refresh(self) -> None:
+        """Return when the mirror has every write that was acknowledged before this call. See `Mirror.refresh`."""
+        await self._run_once(self._get_follower().refresh())
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

@@ -5,7 +5,7 @@ import { buildQuery, encodeOperation, isConditional, isWrite, JSON_TYPE, resolve
 import { parseResults } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, getWriteEffect, isRetryable, RetryWindow } from "./retry.js";
 import type { Call, Transport } from "./transport.js";
-import type { Abortable, Acknowledged, Check, FromStore, Operation, Result } from "./types.js";
+import type { Abortable, Acknowledged, Check, FromStore, Operation, Result, Retries } from "./types.js";
 
 // The default limits of a node. If it has lower ones, the batch is divided further.
 const MAX_OPERATIONS = 1000;
@@ -23,12 +23,14 @@ interface Item {
 export class Batch {
   readonly #transport: Transport;
   readonly #options: Acknowledged & FromStore & Abortable;
+  readonly #retries: Retries;
   #hasResults = false;
   /** The error of a whole request, after which nothing more is sent. */
   #failure: KvcoreError | undefined;
 
-  constructor(transport: Transport, options: Acknowledged & FromStore & Abortable) {
+  constructor(transport: Transport, options: Acknowledged & FromStore & Abortable, retries = transport.retries) {
     this.#transport = transport;
+    this.#retries = retries;
     this.#options = options;
   }
 
@@ -47,7 +49,7 @@ export class Batch {
       for (const item of chunk) record(item, error);
       return;
     }
-    const attempts = new Attempts(this.#transport.retries, this.#options.signal, window);
+    const attempts = new Attempts(this.#retries, this.#options.signal, window);
     const tooLarge: Item[] = [];
     let pending = chunk;
     let failure: UnavailableError | undefined;

@@ -1,9 +1,12 @@
 const MAX_DEPTH = 100; // above the limit of a node; it only stops cycles
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|[-\d][-+.\deE]*/g;
+const CONVERT = "convert it to a plain object, an array or a string";
 const REMEDIES: Record<string, string> = {
   Date: "use toISOString() or getTime()",
   Map: "use Object.fromEntries(map)",
   Set: "use [...set]",
+  Generator: "use [...iterator]",
+  AsyncGenerator: "use await Array.fromAsync(iterator)",
   Number: "use null or a string",
   Undefined: "use null",
   BigInt: "use a number or a string, or increment() for a counter",
@@ -43,8 +46,9 @@ export function stringify(value: unknown, { bigints = true, depth = 0 } = {}): s
     return `{${members.map(([name, member]) => `${stringify(name)}:${stringify(member, nested)}`).join()}}`;
   }
 
-  const name = typeof value === "number" ? value : value?.constructor?.name;
-  const remedy = REMEDIES[getTypeName(value)] ?? "convert it to a plain object, an array or a string";
+  const type = getTypeName(value);
+  const name = typeof value === "number" ? value : value?.constructor?.name || type; // a generator has no class name
+  const remedy = REMEDIES[type.endsWith("Iterator") || type === "Iterator Helper" ? "Generator" : type] ?? CONVERT;
   throw new TypeError(`${name} would not come back from JSON: ${remedy}`);
 }
 

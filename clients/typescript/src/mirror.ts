@@ -1,5 +1,11 @@
-/** A live copy of a prefix. The rules are those of the Python client. A round reads pages until the next moment. */
+/**
+ * A live copy of a prefix. The rules are those of the Python client. A round reads pages until the next moment.
+ *
+ * `refresh` runs its own round, because the poll in the background may wait for a second, or be on a dead connection.
+ * Of two pages after the same cursor, the first to arrive counts.
+ */
 
+import { Batch } from "./batch.js";
 import { CursorExpiredError, KvcoreError, UnavailableError } from "./errors.js";
 import { checkText } from "./json.js";
 import { type Difference, haveSameContent, MirrorCopy, TOO_LARGE } from "./mirrorcopy.js";
@@ -7,7 +13,8 @@ import { checkOptions } from "./requests.js";
 import { getDelayMs, resolveRetries } from "./retry.js";
 import { catchUp, checkFunction } from "./snapshot.js";
 import type { Transport } from "./transport.js";
-import type { ChangePage, Mirror, MirrorOptions, Retries } from "./types.js";
+import type { Abortable, ChangePage, Mirror, MirrorOptions, Retries } from "./types.js";
+import { Value } from "./value.js";
 import { sleep } from "./waiting.js";
 
 const MAX_AGE_SECONDS = 5;
@@ -23,10 +30,16 @@ const TOO_LARGE_DELAY_MS = 60_000;
 const WARNING_INTERVAL_MS = 60_000;
 /** After calling the callback for this long, let the event loop receive pages. */
 const CALLBACK_TURN_MS = 10;
+const REPAIR_INTERVAL_MS = 3000;
+const MAX_REPAIRS = 200;
+/** Ends a round whose page is outdated, because another round has moved on. */
+const OVERTAKEN = Symbol("overtaken");
 
-/** A time on two clocks, because the monotonic one can stop while the machine sleeps. */
-function now() {
-  return { at: performance.now(), atUnixMs: Date.now() };
+/** A time on two clocks, because the monotonic one can stop while the machine sleeps. `number` orders equal times. */
+interface Instant {
+  at: number;
+  atUnixMs: number;
+  number: number;
 }
 
 export class LiveMirror<T> implements Mirror<T> {
@@ -38,8 +51,11 @@ export class LiveMirror<T> implements Mirror<T> {
   readonly #closer = new AbortController();
   readonly #signal: AbortSignal;
 
-  #cursor = "beginning";
-  #confirmed = now();
+  /** Each new start is another object, although its cursor is the same. */
+  #place = { cursor: "beginning" };
+  #instants = 0;
+  #confirmed: Instant = { at: -Infinity, atUnixMs: -Infinity, number: 0 };
+  #repairAt = -Infinity;
   #momentMs = NaN;
   /** What all reads throw, because the token was refused or the prefix is too large. */
   #error: unknown;
@@ -103,6 +119,22 @@ export class LiveMirror<T> implements Mirror<T> {
     return this.#read().frozen;
   }
 
+  async refresh(options: Abortable = {}): Promise<void> {
+    checkOptions(options, "signal");
+    const signal = options.signal ? AbortSignal.any([options.signal, this.#signal]) : this.#signal;
+    const called = this.#now();
+    for (let mayStartAgain = true; this.#confirmed.number < called.number;) {
+      signal.throwIfAborted();
+      if (this.#error) throw this.#error;
+      try {
+        await this.#runRound(0, undefined, signal);
+      } catch (error) {
+        if (!(error instanceof CursorExpiredError && mayStartAgain)) throw error;
+        mayStartAgain = false;
+      }
+    }
+  }
+
   // A loop may await, so it gets a copy, which stays at one moment.
   keys() {
     return this.copy().keys();
@@ -132,6 +164,16 @@ export class LiveMirror<T> implements Mirror<T> {
     this.close();
   }
 
+  /** What `console.log` shows in Node.js, which cannot see private fields. */
+  [Symbol.for("nodejs.util.inspect.custom")](depth: number, options: object, inspect: (...all: unknown[]) => string): string {
+    const name = `Mirror(${JSON.stringify(this.#prefix)})`;
+    try {
+      return `${name} ${inspect(new Map(this), { ...options, depth })}`;
+    } catch (error) {
+      return `${name} <${error}>`;
+    }
+  }
+
   /** Return the copy, or throw why it may not be read. */
   #read(): MirrorCopy<T> {
     if (this.#signal.aborted) throw this.#signal.reason;
@@ -156,7 +198,8 @@ export class LiveMirror<T> implements Mirror<T> {
       const mayWait = !failures && !isExpiryDue && this.ageSeconds <= 2 * POLL_WAIT_SECONDS;
       let pauseMs;
       try {
-        this.#addDifferences(await this.#runRound(mayWait ? POLL_WAIT_SECONDS : 0, retries));
+        await this.#runRound(mayWait ? POLL_WAIT_SECONDS : 0, retries);
+        await this.#readUnreadable(retries);
         failures = 0;
         pauseMs = startedAt + MIN_ROUND_MS - performance.now();
       } catch (error) {
@@ -167,28 +210,65 @@ export class LiveMirror<T> implements Mirror<T> {
     }
   }
 
-  async #runRound(waitSeconds: number, retries: Retries | undefined): Promise<Difference<T>[]> {
-    // The time of a response would prove nothing, because a proxy can delay it.
-    let [asked, nextAsked] = [now(), now()];
-    const stage = (page: ChangePage) => {
+  /** Read pages until the copy shows a moment, or until another round has moved the cursor. */
+  async #runRound(waitSeconds: number, retries: Retries | undefined, signal = this.#signal): Promise<void> {
+    let [place, asked] = [this.#place, this.#now()];
+    const apply = (page: ChangePage) => {
+      if (place !== this.#place) throw OVERTAKEN;
       this.#copy.stage(page.changes);
-      this.#cursor = page.cursor;
-      [asked, nextAsked] = [nextAsked, now()];
+      if (page.cursor !== place.cursor) place = this.#place = { cursor: page.cursor };
+      if (!page.more) this.#commit(page, asked);
+      // The time of a response would prove nothing, because a proxy can delay it.
+      asked = this.#now();
     };
-    const options = { waitSeconds, retries, signal: this.#signal };
-    const page = await catchUp(this.#transport, this.#prefix, this.#cursor, stage, options);
 
+    try {
+      await catchUp(this.#transport, this.#prefix, place.cursor, apply, { waitSeconds, retries, signal });
+    } catch (error) {
+      const isTooLarge = error instanceof KvcoreError && error.type === TOO_LARGE;
+      if (error !== OVERTAKEN && !isTooLarge && !(error instanceof CursorExpiredError)) throw error;
+      if (place !== this.#place) return;
+
+      this.#place = { cursor: "beginning" };
+      this.#copy.reload();
+      if (isTooLarge) this.#error = error;
+      throw error;
+    }
+  }
+
+  #commit(page: ChangePage, asked: Instant): void {
     const knownErrors = this.#copy.errors.size;
     const differences = this.#copy.commit(page);
-    this.#confirmed = asked;
-    this.#momentMs = page.time?.getTime() ?? NaN;
+    const isFirst = !this.#confirmed.number;
+    // Two rounds can both find that nothing has changed.
+    if (asked.number > this.#confirmed.number) [this.#confirmed, this.#momentMs] = [asked, page.time?.getTime() ?? NaN];
     this.#error = this.#failure = undefined;
     if (this.#isInOutage) this.#log("is current again");
     this.#isInOutage = false;
     if (this.#copy.errors.size > knownErrors) {
       this.#warn("leaves out an invalid value, and its `errors` has all of them:", [...this.#copy.errors.values()].at(-1)?.message);
     }
-    return differences;
+    if (!isFirst) this.#addDifferences(differences);
+  }
+
+  #now(): Instant {
+    return { at: performance.now(), atUnixMs: Date.now(), number: ++this.#instants };
+  }
+
+  /** Ask again for values that the node could not read. A repair, such as a new encryption key, is no change. */
+  async #readUnreadable(retries: Retries): Promise<void> {
+    if (!this.#copy.errors.size || performance.now() < this.#repairAt) return;
+    this.#repairAt = performance.now() + REPAIR_INTERVAL_MS;
+
+    // The start is random, so that lasting damage does not hide a repair.
+    const all = this.#copy.listUnreadable();
+    const start = Math.floor((Math.random() * all.length) / MAX_REPAIRS) * MAX_REPAIRS;
+    const keys = all.slice(start, start + MAX_REPAIRS);
+    const batch = new Batch(this.#transport, { fromStore: true, signal: this.#signal }, retries);
+    const results = await batch.run(keys.map((key) => ({ op: "get", key }))).catch(() => []); // the next round fails too
+    for (const [index, value] of results.entries()) {
+      if (value instanceof Value && this.#copy.stageRepair(keys[index]!, value)) this.#repairAt = -Infinity;
+    }
   }
 
   /** Note why a round has failed, and return how long to pause. */
@@ -202,11 +282,6 @@ export class LiveMirror<T> implements Mirror<T> {
     }
 
     this.#failure = error;
-    if (error.type === TOO_LARGE) this.#error = error;
-    if (error.type === TOO_LARGE || error instanceof CursorExpiredError) {
-      this.#cursor = "beginning";
-      this.#copy.reload();
-    }
     if (!this.#isInOutage && (this.#error || this.ageSeconds > MAX_AGE_SECONDS)) {
       this.#isInOutage = true;
       this.#log("is not current, and keeps trying:", error.message);
@@ -231,6 +306,7 @@ export class LiveMirror<T> implements Mirror<T> {
 
   async #notify(onChange: NonNullable<MirrorOptions<T>["onChange"]>): Promise<void> {
     this.#isNotifying = true;
+    await undefined; // the round that has called this must end first
     let turnStartedAt = performance.now();
     // The loop also reaches the differences that are added while it waits.
     for (const [key, before, after] of this.#differences.values()) {

@@ -5,7 +5,7 @@
 
 import { RequestError } from "./errors.js";
 import { buildUnreadableError, decode, hasExpired } from "./snapshot.js";
-import type { Change, ChangePage, Typed } from "./types.js";
+import type { Change, ChangePage, ListedKey, Typed } from "./types.js";
 import type { Value } from "./value.js";
 
 /** The memory that a key needs without its name and value. */
@@ -15,6 +15,7 @@ export const TOO_LARGE = "/problems/response-too-large";
 /** A key's value, and either the `item` that readers get, or the `error` that they get instead. */
 export interface Entry<T> {
   value: Value | undefined;
+  version: string;
   expiresAtMs: number | undefined;
   item: T | undefined;
   error: Error | undefined;
@@ -101,14 +102,7 @@ export class MirrorCopy<T> {
 
   /** Keep changes for the next commit. If the keys no longer fit, throw RequestError, after which `reload` is due. */
   stage(changes: Change[]): void {
-    for (const change of changes) {
-      const { key } = change;
-      const committed = this.#isReloading ? undefined : this.entries.get(key);
-      const entry = this.#buildEntry(change);
-      this.#sizeBytes += measure(key, entry) - measure(key, this.#staged.has(key) ? this.#staged.get(key) : committed);
-      this.#staged.delete(key);
-      if (entry || committed) this.#staged.set(key, entry);
-    }
+    for (const change of changes) this.#stageEntry(change.key, change.deleted ? undefined : this.#buildEntry(change));
 
     if (this.#sizeBytes > this.#maxBytes) {
       const message =
@@ -116,6 +110,26 @@ export class MirrorCopy<T> {
         ` ${OVERHEAD_BYTES} bytes for each key plus its name and value: raise maxBytes, or mirror a longer prefix`;
       throw new RequestError(message, { type: TOO_LARGE, outcome: "not-applied" });
     }
+  }
+
+  /** Return the keys whose values the node could not read. */
+  listUnreadable(): string[] {
+    return [...this.errors.keys()].filter((key) => !this.entries.get(key)!.value);
+  }
+
+  /** Stage a value that the node can read again. Return false if its key has changed meanwhile. */
+  stageRepair(key: string, value: Value): boolean {
+    const old = this.entries.get(key);
+    if (this.#isReloading || this.#staged.has(key) || !old || old.value || old.version !== value.version) return false;
+    this.#stageEntry(key, this.#buildEntry({ key, value, version: value.version, expiresAt: value.expiresAt }));
+    return true;
+  }
+
+  #stageEntry(key: string, entry: Entry<T> | undefined): void {
+    const committed = this.#isReloading ? undefined : this.entries.get(key);
+    this.#sizeBytes += measure(key, entry) - measure(key, this.#staged.has(key) ? this.#staged.get(key) : committed);
+    this.#staged.delete(key);
+    if (entry || committed) this.#staged.set(key, entry);
   }
 
   /** Apply the staged changes, drop the keys that have expired at the moment of a page, and return what differs. */
@@ -160,13 +174,11 @@ export class MirrorCopy<T> {
     this.entries.forEach((entry, key) => staged.has(key) || check(entry, key));
   }
 
-  /** Return the entry of a change, or undefined for a deletion. A renewal keeps the item of the key. */
-  #buildEntry(change: Change): Entry<T> | undefined {
-    if (change.deleted) return undefined;
-
-    const { key, value, unreadable } = change;
+  /** Return the entry of a key that exists. A renewal keeps the item of the key. */
+  #buildEntry(change: Pick<ListedKey, "key" | "value" | "version" | "expiresAt"> & { unreadable?: string }): Entry<T> {
+    const { key, value, version, unreadable } = change;
     const expiresAtMs = change.expiresAt?.getTime();
-    const entry: Entry<T> = { value, expiresAtMs, item: undefined, error: undefined, lastValid: undefined };
+    const entry: Entry<T> = { value, version, expiresAtMs, item: undefined, error: undefined, lastValid: undefined };
     const old = this.entries.get(key);
     try {
       if (unreadable) throw buildUnreadableError(unreadable);

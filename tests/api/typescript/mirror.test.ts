@@ -1,4 +1,5 @@
 import { setImmediate } from "node:timers/promises";
+import { inspect } from "node:util";
 import { Client, CursorExpiredError, RequestError, UnavailableError } from "kvcore";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { client, newKey, refuse, startProxy, STORED, url } from "./support.js";
@@ -143,4 +144,61 @@ test("a watch throws CursorExpiredError, which is a RequestError", async () => {
   const proxy = await startProxy([refuse(410, "cursor-expired")]);
   const error = await proxy.client.watch(newKey()).next().catch((error: unknown) => error);
   expect([error instanceof CursorExpiredError, error instanceof RequestError]).toEqual([true, true]);
+});
+
+test("refresh returns with the own write, although the poll hangs, and its late page changes nothing", async () => {
+  const [key, calls] = [newKey(), [] as unknown[]];
+  const held: (() => void)[] = [];
+  const holdPolls: typeof fetch = async (target, init) => {
+    const response = await fetch(target, init);
+    if (String(target).includes("wait=1")) await new Promise<void>((resolve) => held.push(resolve));
+    return response;
+  };
+  const onChange = (_: string, __?: number, after?: number) => calls.push(after);
+  using mirror = await new Client(url, { fetch: holdPolls }).mirror(key, { type: toNumber, onChange });
+  await client.put(key, 1);
+  await waitFor(() => expect(held.length).toBe(1));
+
+  await client.put(key, 2);
+  await Promise.all([mirror.refresh(), mirror.refresh()]);
+  expect(mirror.get(key)).toBe(2);
+  held[0]!();
+  await waitFor(() => expect(held.length).toBe(2));
+  expect([mirror.get(key), calls]).toEqual([2, [2]]);
+});
+
+test("refresh starts again after a gap, and throws in an outage", async () => {
+  const [key, { own, link }] = [newKey(), connect()];
+  const mirror = await own.mirror(key, { type: toNumber, staleIfErrorSeconds: 60 });
+  await client.put(key, 1);
+  link.replace = () => ((link.replace = undefined), respondWith(410, "cursor-expired")());
+  await mirror.refresh();
+  expect(inspect(mirror, { breakLength: Infinity })).toBe(`Mirror("${key}") Map(1) { '${key}' => 1 }`);
+
+  link.replace = respondWith(503, "unavailable");
+  await expect(mirror.refresh()).rejects.toThrow(UnavailableError);
+  mirror.close();
+  await expect(mirror.refresh()).rejects.toThrow(/closed/);
+  expect(inspect(mirror)).toMatch(/is closed>$/);
+});
+
+test("a value appears once the node can read it", async () => {
+  silenceWarnings();
+  const key = newKey();
+  await client.put(key, 7, STORED);
+  const hideValues: typeof fetch = async (target, init) => {
+    const response = await fetch(target, init);
+    if (!String(target).includes("/changes")) return response;
+    const page = (await response.json()) as { data: object[] };
+    return Response.json({ ...page, data: page.data.map((change) => ({ ...change, value: undefined, unreadable: "no key" })) });
+  };
+  using mirror = await new Client(url, { fetch: hideValues }).mirror(key, { type: toNumber });
+  expect(() => mirror.get(key)).toThrow("no key");
+  await waitFor(() => expect([mirror.get(key), mirror.errors.size]).toEqual([7, 0]));
+});
+
+test("an iterator as a value is named", async () => {
+  await expect(client.put("k", (function* () {})())).rejects.toThrow(/^Generator would not .*\[\.\.\.iterator]/);
+  await expect(client.put("k", new Map().keys())).rejects.toThrow(/^Iterator would not .*\[\.\.\.iterator]/);
+  await expect(client.put("k", ([1].values() as any).map(String))).rejects.toThrow(/^Iterator would not .*\[\.\.\.iterator]/);
 });

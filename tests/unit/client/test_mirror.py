@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import logging
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,7 +12,9 @@ import msgspec
 import pytest
 
 from kvcore.client import Retries
+from kvcore.client._mirror_items import MirrorItems, Update
 from kvcore.errors import (
+    CursorExpiredError,
     ForbiddenError,
     ResponseTooLargeError,
     SettingsError,
@@ -37,10 +40,10 @@ class Device:
 
 
 @pytest.fixture
-async def node(monkeypatch):
+async def node(monkeypatch, request):
     """Yield a running node. Each read of a mirror checks its age, because the wall clock is not virtual."""
     monkeypatch.setattr("kvcore.client._mirrors._CHECK_INTERVAL_S", 0)
-    async with VirtualNode() as node:
+    async with VirtualNode(worker_delay_s=getattr(request, "param", None)) as node:
         yield node
 
 
@@ -130,7 +133,7 @@ async def test_a_delayed_response_does_not_make_the_copy_young(node, client):
 @pytest.mark.parametrize("has_queue", [False, True])
 async def test_an_expired_key_leaves_within_two_seconds(node, client, monkeypatch, has_queue):
     """The store does not purge, so the feed reports nothing."""
-    monkeypatch.setattr(node.node.service.backlog, "may_exist", has_queue)
+    monkeypatch.setattr(node.node.service.backlog, "may_lag", has_queue)
     monkeypatch.setattr("kvcore.node.changes.watchers.StoredBacklog.get_time_ms", lambda *_: 0)
     monkeypatch.setattr(node.store, "_now_ms", lambda: 0)
     left_at_ms = {}
@@ -316,9 +319,120 @@ async def test_a_long_listing_does_not_count_against_the_deadline(node):
         assert len(await client.mirror()) == 3500
 
 
+async def test_refresh_returns_with_the_own_write(node, client):
+    """It does not wait for the poll that is on its way, and the callback still gets each change once."""
+    calls = Calls()
+    mirror = await client.mirror(type=int, on_change=calls)
+    for number in range(20):
+        await asyncio.sleep(0.07 * number)
+        await client.put("own", number)
+        started_at_ms = loop_ms()
+        await asyncio.gather(mirror.refresh(), mirror.refresh())
+        assert (mirror["own"], loop_ms() - started_at_ms < 50) == (number, True)
+
+    await asyncio.sleep(2)
+    assert calls == [("own", number - 1 if number else None, number) for number in range(20)]
+
+
+@pytest.mark.parametrize("expire_cursors", [False, True])
+async def test_refresh_works_although_the_poll_is_on_a_dead_connection(node, expire_cursors):
+    """That is so after a freeze. The old response arrives in the end, and must not bring back the old value."""
+    is_frozen, thawed = False, asyncio.Event()
+
+    async def link(send, request):
+        response = await send(request)
+        if is_frozen and asyncio.current_task().get_name() == "kvcore-mirror":
+            await thawed.wait()
+        return response
+
+    async with node.connect(link) as client, client.mirror(type=int) as mirror:
+        is_frozen = True
+        await node.write({"flag": 1, "brief": 1}, ttl_s=5)
+        await asyncio.sleep(10)
+        await node.restart(expire_cursors=expire_cursors)
+        await node.write({"flag": 2})
+        with pytest.raises(UnavailableError):
+            mirror.copy()
+
+        await mirror.refresh()
+        thawed.set()
+        for _ in range(100):
+            assert mirror == {"flag": 2}
+            await asyncio.sleep(0.001)
+
+
+async def test_refresh_does_not_trust_a_request_from_before_its_call(node, client):
+    """The response to that request arrives during the call."""
+    mirror = await client.mirror(type=int)
+    node.delay_s = 0.5
+    for number in range(10):
+        await node.write({"key": -1})
+        await asyncio.sleep(0.2 + 0.1 * number)
+        await node.write({"key": number})
+        await mirror.refresh()
+        assert mirror["key"] == number
+
+
+async def test_refresh_raises_if_it_cannot_keep_its_promise(node, client):
+    """That holds even if reads accept an old copy."""
+    mirror = await client.mirror(stale_if_error_s=60)
+    node.is_cut_off = True
+    with pytest.raises(UnavailableError):
+        await mirror.refresh()
+    assert mirror == {}
+
+    mirror.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        await mirror.refresh()
+
+
+async def test_a_value_appears_once_the_node_can_read_it(node, client):
+    """The repair changes neither its version nor the log. Another value stays damaged."""
+    version = node._clock.stamp()
+    unreadable = Entry(version, b"?", "@unknown:1 application/json")
+    await node.store.apply([Mutation("repaired", unreadable), Mutation("damaged", unreadable)])
+    calls = Calls()
+    mirror = await client.mirror(type=int, on_change=calls)
+    await asyncio.sleep(10)
+    assert sorted(mirror.errors) == ["damaged", "repaired"]
+
+    node.store._entries["repaired"] = Entry(version, b"7")
+    await asyncio.sleep(6)
+    assert (mirror, list(mirror.errors), calls) == ({"repaired": 7}, ["damaged"], [("repaired", None, 7)])
+
+
+async def test_all_keys_are_copied_only_on_request(node, client):
+    """Changes and reads of single keys copy nothing, and two requests without a change share their copy."""
+    mirror = await client.mirror(type=int)
+    await node.write({"a": 1})
+    await mirror.refresh()
+    assert (mirror["a"], mirror.get("b"), "b" in mirror, len(mirror), mirror.errors) == (1, None, False, 1, {})
+    assert mirror._items._frozen is None
+    assert mirror.copy() is mirror.copy()
+
+
+def test_a_reader_finishes_a_commit_that_was_interrupted():
+    """A fork or a signal comes after the first half. The reader gets all of the commit."""
+    items = MirrorItems()
+    items.apply(Update({"old": 1}, (), frozendict(), replaces_all=True))
+
+    class Interrupting(list):
+        def __iter__(self):
+            self.__class__ = type("Plain", (list,), {})
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        items.apply(Update({"new": 2}, Interrupting(["old"]), frozendict(), replaces_all=False))
+    assert (items.fast, items.has("old"), items.freeze()) == ({}, False, {"new": 2})
+
+
+@pytest.mark.parametrize("node", [None, 0.05], indirect=True, ids=["no queue", "queue"])
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 40))])
 async def test_each_copy_equals_the_store_after_some_commit(node, client, seed):
-    """Hot keys, TTLs, the size of the pages, delays and restarts are random. The callback arrives at the same keys."""
+    """Hot keys, TTLs, the size of the pages, delays, restarts and refreshes are random.
+
+    The callback arrives at the same keys.
+    """
     chance = random.Random(seed)
     keys = [f"{number}" for number in range(chance.randint(3, 60))]
     limit = chance.choice([3, 10, 10_000])
@@ -368,6 +482,11 @@ async def test_each_copy_equals_the_store_after_some_commit(node, client, seed):
                 node.delay_s = chance.choice([0, 0, 0.1, 1])
             if chance.random() < 0.005:
                 await node.restart(down_s=chance.uniform(0, 8), expire_cursors=chance.random() < 0.5)
+            if chance.random() < 0.05:
+                commit_count = len(commits)
+                with suppress(UnavailableError, CursorExpiredError):
+                    await mirror.refresh()
+                    assert mirror["commit"] >= commit_count
             if mirror.age_s <= 5:
                 check(mirror.copy(), mirror.age_s)
                 copy_count += 1
