@@ -246,7 +246,7 @@ class ConditionFailedError(KvcoreError):
     """A condition of a write or a transaction does not hold. Nothing was changed.
 
     For one key, `version` is the current version, or None if the key does not exist. For a transaction, `operations`
-    has all operations that failed.
+    has all operations that failed. In a client, the message names the key.
     """
 
     def __init__(
@@ -280,7 +280,11 @@ class CursorExpiredError(KvcoreError):
 
 
 class LockTimeoutError(KvcoreError):
-    """A client did not get a lock in time."""
+    """A client did not get a lock in time. `holder` is the value of the lock's key, if the client could read one."""
+
+    def __init__(self, message: str, *, holder: str | None = None) -> None:
+        super().__init__(message)
+        self.holder = holder
 
 
 class LockLostError(KvcoreError):

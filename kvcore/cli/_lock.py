@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -48,6 +49,10 @@ def lock(
         float | None,
         typer.Option(metavar="SECONDS", min=0, help="How long to wait for the lock. 0 tries once. Default: no limit."),
     ] = None,
+    owner: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Who waiters see as the holder. Default: the host and the process id."),
+    ] = None,
     kill_after: Annotated[
         float | None,
         typer.Option(
@@ -58,6 +63,8 @@ def lock(
     ] = None,
 ) -> None:
     """Run a command while holding a lock.
+
+    While another process holds the lock, kvctl names it on stderr, and waits.
 
     The command gets signals, the caller's file descriptors including stdin, the fencing token in KV_LOCK_FENCING_TOKEN,
     and the value of the lock's key in KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl
@@ -79,14 +86,27 @@ def lock(
             # Exiting with an exception lets the lock clean up.
             _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(_EXIT_SIGNAL_BASE + signum)),
             connection.open() as client,
-            client.lock(name, ttl_s=ttl, timeout_s=timeout) as acquired_lock,
+            ExitStack() as stack,
         ):
+            acquired_lock = _acquire(stack, partial(client.lock, name, ttl_s=ttl, owner=owner), timeout)
             code = _run(command, acquired_lock, ttl / 10 if kill_after is None else kill_after)
     except (LockLostError, LockTimeoutError) as error:
         print_message(str(error))
         code = ExitCode.LOCK_LOST if isinstance(error, LockLostError) else ExitCode.CONDITION_FAILED
 
     raise typer.Exit(code)
+
+
+def _acquire(stack: ExitStack, build_lock: Callable[..., Lock], timeout_s: float | None) -> Lock:
+    """Take a lock. If that means waiting, first say for whom."""
+    try:
+        return stack.enter_context(build_lock(timeout_s=0))
+    except LockTimeoutError as error:
+        if timeout_s == 0:
+            raise
+        if error.holder:
+            print_message(f"waiting for the lock, because {error.holder!r} holds it")
+    return stack.enter_context(build_lock(timeout_s=timeout_s))
 
 
 def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:

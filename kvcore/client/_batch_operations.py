@@ -18,7 +18,14 @@ from kvcore.client._arguments import (
     to_whole_seconds,
 )
 from kvcore.client._pages import restore_values
-from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, to_error, unexpected_response_error
+from kvcore.client._responses import (
+    ReceivedResponse,
+    name_failed_key,
+    parse_json,
+    raise_for_status,
+    to_error,
+    unexpected_response_error,
+)
 from kvcore.client._retry import Call
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
 from kvcore.model import JSON, Ack
@@ -270,7 +277,7 @@ def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
         problem = json_decoder(Problem).decode(item.problem)
         if problem.type == "/problems/key-not-found" and isinstance(operation, Get):
             return None
-        return to_error(problem)
+        return name_failed_key(to_error(problem), operation.key)
 
     version = item.version or ""
     if item.value_gone:

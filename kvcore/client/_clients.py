@@ -274,11 +274,21 @@ class _BaseClient[Pool: (Connections, AsyncConnections)]:
         """Run steps in the background, until they end or the client is closed."""
         raise NotImplementedError
 
-    def _build_lock_state(self, name: str, ttl_s: float | timedelta, timeout_s: float | None) -> LockState:
+    def _build_lock_state(
+        self,
+        name: str,
+        ttl_s: float | timedelta,
+        timeout_s: float | None,
+        keys: Mapping[str, Any] | None,
+        owner: str | None,
+    ) -> LockState:
+        _check_type("keys", keys, Mapping, "a mapping, such as {'leader': '10.0.0.5:8080'}")
         return LockState(
             name,
             ttl_s,
             timeout_s,
+            keys=keys or {},
+            owner=owner,
             retrier=self._retrier,
             tracker=self._tracker,
             retries=self._retries,
@@ -680,19 +690,30 @@ class Client(_BaseClient[Connections]):
         while page := self._run_steps(self._read_page(watch)):
             yield page
 
-    def lock(self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S,
+        timeout_s: float | None = None,
+        keys: Mapping[str, Any] | None = None,
+        owner: str | None = None,
+    ) -> Lock:
         """Return a lock on the key `name`, for one `with` block.
 
         The block waits for the lock, renews it, and releases it.
 
         `ttl_s`: the lock expires this many seconds after its last renewal. It outlasts an outage of half that time.
         `timeout_s`: how long to wait for it. 0 tries once, and None waits without a limit.
+        `keys`: up to 499 keys with their values, which are written, renewed and deleted together with the lock.
+        `owner`: names the holder, in place of the host and the process id.
 
         Raises:
+            RequestError, ForbiddenError: on entering the block, if a key or a value is refused. Nothing was written.
             LockTimeoutError: on entering the block, if another holder has kept the lock.
             LockLostError: on leaving the block, if the lock was lost and the block has raised no error of its own.
         """
-        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_without_budgets)
+        return Lock(self._build_lock_state(name, ttl_s, timeout_s, keys, owner), self._run_without_budgets)
 
     @property
     def admin(self) -> Admin:
@@ -946,10 +967,16 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             yield page
 
     def lock(
-        self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None
+        self,
+        name: str,
+        *,
+        ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S,
+        timeout_s: float | None = None,
+        keys: Mapping[str, Any] | None = None,
+        owner: str | None = None,
     ) -> AsyncLock:
         """Return a lock for one `async with` block. See `Client.lock`."""
-        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_without_budgets)
+        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s, keys, owner), self._run_without_budgets)
 
     @property
     def admin(self) -> AsyncAdmin:

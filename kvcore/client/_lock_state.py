@@ -2,18 +2,22 @@
 
 import logging
 import math
+import os
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from threading import Semaphore
-from typing import Final, cast
+from typing import Any, Final
 from uuid import uuid4
 
+from msgspec import DecodeError
 from msgspec.structs import replace
 
-from kvcore.client._arguments import to_float, to_key, to_whole_seconds
-from kvcore.client._batch_operations import Check, Delete, Expire, Get, Put, Written
+from kvcore.client._arguments import to_float, to_key, to_optional_str, to_whole_seconds
+from kvcore.client._batch_operations import Check, Get, Operation
+from kvcore.client._lock_keys import LockKeys, Transact, build_put
 from kvcore.client._operations import Operations
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Retrier, Retries, Steps, backoff_s
 from kvcore.client._tracker import Tracker
@@ -21,6 +25,7 @@ from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
     ConditionFailedError,
     KvcoreError,
+    LockLostError,
     LockTimeoutError,
     RequestError,
     UnavailableError,
@@ -42,6 +47,9 @@ worst just before the renewal at second 5. That leaves the seconds 20 to 24 for 
 _MIN_CALL_TIMEOUT_S: Final = 3.0
 """Each request gets at least this time, even if `timeout_s` has passed or the lock has expired."""
 _MAX_POLL_S: Final = 20.0
+_HOLDER_TIMEOUT_S: Final = 1.0
+_MAX_HOLDER_BYTES: Final = 1000
+_KEY_CHANGED: Final = "its key has expired, or was changed"
 
 
 class LockState:
@@ -53,6 +61,8 @@ class LockState:
         ttl_s: float | timedelta,
         timeout_s: float | None,
         *,
+        keys: Mapping[str, Any],
+        owner: str | None,
         retrier: Retrier,
         tracker: Tracker,
         retries: Retries,
@@ -70,21 +80,26 @@ class LockState:
         self.loss_reason = ""
 
         self._ttl_s = ttl_s
+        self._owner = to_optional_str("owner", owner)
+        self._first_puts = [build_put(self.name, *item, ttl_s, key_count=len(keys)) for item in keys.items()]
+        self._keys = LockKeys(self.name, self.holder, ttl_s, ())
         self._retrier = retrier
         self._tracker = tracker
         self._retries = retries
         self._clock = clock
         self._watch_permits = watch_permits
 
+        self._idempotency_key = ""
+        self._cursor: str | None = None
         self._has_feed = True
         self._has_warned = False
         self._may_own_key = False
-        self._has_block_ended = False
+        self.has_block_ended = False
         self._renew_at = self._lost_at = -math.inf
 
     def check(self) -> Check:
         """Return the condition that this holder has the lock."""
-        return Check(self.name, value=self.holder)
+        return self._keys.check
 
     # --- acquiring ----------------------------------------------------------------------------------------------------
 
@@ -113,12 +128,25 @@ class LockState:
 
             is_first = False
             if self._clock() >= deadline_at:
-                raise LockTimeoutError(f"the lock {self.name!r} was not acquired within {self._timeout_s:g} s")
+                holder = yield from self._read_holder()
+                message = f"the lock {self.name!r} was not acquired within {self._timeout_s:g} s"
+                raise LockTimeoutError(f"{message}: {holder!r} holds it" if holder else message, holder=holder)
+
+    def _read_holder(self) -> Steps[str | None]:
+        """Return who holds the lock now. Return None if it is free, the node fails, or its key has other data."""
+        with suppress(KvcoreError, DecodeError):
+            [value] = yield from self._build_operations(_HOLDER_TIMEOUT_S, tries=1).transaction([Get(self.name)])
+            if isinstance(value, Value) and value.expires_at and len(value.data) <= _MAX_HOLDER_BYTES:
+                return value.json(type=str)
+        return None
 
     def _try_acquire(self, deadline_at: float) -> Steps[bool]:
         """Try once to create the key of the lock. Return True if this holder now has the lock."""
         # Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
-        self.holder = uuid4().hex
+        unique = uuid4().hex
+        self.holder = f"{self._owner or f'{socket.gethostname()}_{os.getpid()}'}_{unique}"
+        self._idempotency_key = SHORT_LIVED_PREFIX + unique
+        self._keys = LockKeys(self.name, self.holder, self._ttl_s, self._first_puts)
         self.fencing_token = ""
         # Set this before the request, so that `release` cleans up even if the request is interrupted.
         self._may_own_key = True
@@ -159,26 +187,22 @@ class LockState:
         return bool(self.remaining_s())
 
     def _create(self, deadline_at: float) -> Steps[None]:
-        # A renewal needs the scope `read`. The `Get` makes a token without that scope fail now instead of later.
-        operations = (Put(self.name, self.holder, ttl_s=self._ttl_s, if_absent=True), Get(self.name))
-        key = SHORT_LIVED_PREFIX + self.holder
-        written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=key)
-        self.fencing_token = cast("Written", written).version
+        transact = self._transact_within(self._call_timeout_s(deadline_at), idempotency_key=self._idempotency_key)
+        self.fencing_token = yield from self._keys.create(transact)
 
     def _wait_until_free(self, deadline_at: float) -> Steps[bool]:
         """Return True when the key is gone, or False at the deadline."""
-        cursor = None
         polls = 0
         while self._clock() < deadline_at:
             # Take the cursor before reading the key, so that the feed reports every release after the read.
-            cursor = cursor or (yield from self._read_cursor(deadline_at))
+            self._cursor = self._cursor or (yield from self._read_cursor(deadline_at))
             [value] = yield from self._operations_until(deadline_at).transaction([Get(self.name)])
             if not isinstance(value, Value):
                 return True
             if value.expires_at is None:
                 self._warn_of_lasting_key()
 
-            # Read the key again when it is deleted or expires. Without the feed, read it after a pause that grows.
+            # Read the key again when it expires. Without the feed, read it after a pause that grows.
             poll_delay_s = backoff_s(self._retries, polls + 1, retry_after_s=0)
             expires_in_s = _seconds_until(value.expires_at)
             if expires_in_s <= 0:  # our clock is ahead of the node's
@@ -186,9 +210,9 @@ class LockState:
                 polls += 1
 
             wake_at = min(self._clock() + expires_in_s, deadline_at)
-            if cursor:
-                cursor = yield from self._wait_for_release(cursor, wake_at, deadline_at)
-            if not cursor:  # the feed is not available, or has just failed, so poll the key
+            if (yield from self._wait_for_release(wake_at, deadline_at)):
+                return True
+            if not self._cursor:  # the feed is not available, or has just failed, so poll the key
                 polls += 1
                 yield min(poll_delay_s, self._time_left_s(wake_at))
 
@@ -214,17 +238,19 @@ class LockState:
             self._has_feed = not isinstance(error, UnsupportedError)
             return None
 
-    def _wait_for_release(self, cursor: str, wake_at: float, deadline_at: float) -> Steps[str | None]:
-        """Wait until the key is deleted, or until `wake_at`. Each renewal moves that time, at most to the deadline.
+    def _wait_for_release(self, wake_at: float, deadline_at: float) -> Steps[bool]:
+        """Return True when the key is deleted, or False at `wake_at`. Each renewal moves that time.
 
-        Return the next cursor, or None if the feed did not respond.
+        If the feed does not respond, return False at once, and drop the cursor.
         """
-        # Only a limited number of locks may wait on the feed. With None, the caller polls the key instead.
-        if not self._watch_permits.acquire(blocking=False):
-            return None
+        cursor, self._cursor = self._cursor, None
+        # Only a limited number of locks may wait on the feed. Without a cursor, the caller polls the key instead.
+        if not (cursor and self._watch_permits.acquire(blocking=False)):
+            return False
 
+        is_deleted = False
         try:
-            while remaining_s := self._time_left_s(wake_at):
+            while not is_deleted and (remaining_s := self._time_left_s(wake_at)):
                 wait_s = math.ceil(min(remaining_s, _MAX_POLL_S))
                 call = build_changes_call(self.name, cursor, values=False, wait_s=wait_s)
                 timeout_s = min(remaining_s, wait_s + self._retries.try_timeout_s, MAX_ATTEMPT_S)
@@ -235,14 +261,17 @@ class LockState:
                 # The feed also reports other keys that begin with the name of the lock.
                 for change in page.changes:
                     if change.key == self.name:
-                        # Without an expiry, the key was deleted or never expires, so read it now.
+                        is_deleted = change.deleted
+                        # A key without an expiry is read now, for the warning.
                         expires_in_s = _seconds_until(change.expires_at) if change.expires_at else 0
                         wake_at = min(self._clock() + expires_in_s, deadline_at)
         except KvcoreError:
-            return None
+            return False
         finally:
             self._watch_permits.release()
-        return cursor
+
+        self._cursor = cursor
+        return is_deleted
 
     # --- holding ------------------------------------------------------------------------------------------------------
 
@@ -250,12 +279,16 @@ class LockState:
         """Return False once the lock is lost, or its block has ended."""
         if not self.remaining_s():
             self.lose("it was not renewed in time")
-        return not (self.loss_reason or self._has_block_ended)
+        return not (self.loss_reason or self.has_block_ended)
 
     def lose(self, reason: str) -> None:
         """Mark the lock as lost, unless its block has ended: the release can make a late renewal fail."""
-        if not (self.loss_reason or self._has_block_ended):
+        if not (self.loss_reason or self.has_block_ended):
             self.loss_reason = reason
+
+    def build_loss_error(self) -> LockLostError:
+        """Return the error for a lock that is no longer active."""
+        return LockLostError(f"the lock {self.name!r} was lost: {self.loss_reason or 'its block has ended'}")
 
     def remaining_s(self) -> float:
         """Return the time until the lock counts as lost."""
@@ -280,32 +313,46 @@ class LockState:
             # The lock is not lost yet, so try again soon.
             self._renew_at = sent_at + min(self._ttl_s * _RETRY_AFTER, self._retries.max_delay_s)
         except ConditionFailedError:
-            self.lose("its key has expired, or was changed")
+            self.lose(_KEY_CHANGED)
         except KvcoreError as error:
             self.lose(f"its renewal was refused: {error}")
         else:
             if self.is_active():
                 self._count_ttl_from(sent_at)
 
-    def _send_renewal(self, timeout_s: float) -> Steps[object]:
-        # Renewing twice does no harm, so the store need not remember each renewal.
-        operations = (self.check(), Expire(self.name, self._ttl_s))
-        return self._build_operations(timeout_s, tries=1).transaction(operations, idempotency_key=False)
+    def _send_renewal(self, timeout_s: float) -> Steps[None]:
+        # A renewal is never sent again, so the store need not remember it.
+        return self._keys.renew(self._transact_within(timeout_s, tries=1, idempotency_key=False))
+
+    def put(self, key: str, value: Any) -> Steps[None]:
+        """Write a key that the lock carries, which renews the lock too. Only one call may run at a time."""
+        if not self.is_active():
+            raise self.build_loss_error()
+
+        sent_at = self._clock()
+        try:
+            yield from self._keys.put(self._transact_within(self._call_timeout_s(self._lost_at)), key, value)
+        except ConditionFailedError:
+            self.lose(_KEY_CHANGED)
+            raise self.build_loss_error() from None
+        if self.is_active():
+            self._count_ttl_from(sent_at)
 
     def _count_ttl_from(self, sent_at: float) -> None:
         """Count the TTL from when the request was sent, because the node cannot have started the TTL any earlier."""
-        self._renew_at = sent_at + self._ttl_s * _RENEW_AFTER
-        self._lost_at = sent_at + self._ttl_s * _LOST_AFTER
+        if sent_at + self._ttl_s * _LOST_AFTER > self._lost_at:  # a slow `put` can end after a later renewal
+            self._renew_at = sent_at + self._ttl_s * _RENEW_AFTER
+            self._lost_at = sent_at + self._ttl_s * _LOST_AFTER
 
     # --- releasing ----------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
         """Mark the end of the block."""
         self.is_active()  # after a pause of the process, no timer may have noticed the loss yet
-        self._has_block_ended = True
+        self.has_block_ended = True
 
     def release(self) -> Steps[None]:
-        """Delete the key if it is this holder's. If no node responds, leave it to expire."""
+        """Delete the keys if the lock is this holder's. If no node responds, leave them to expire."""
         if not self._may_own_key:
             return
         self._may_own_key = False
@@ -319,11 +366,11 @@ class LockState:
                 yield from self._create(self._clock())
 
         try:
-            yield from self._operations_until(self._lost_at).transaction([self.check(), Delete(self.name)])
+            yield from self._keys.delete(self._transact_within(self._call_timeout_s(self._lost_at)))
         except KvcoreError as error:
             # A failed check after the block shows that the holder has lost the lock without noticing.
-            if isinstance(error, ConditionFailedError) and self._has_block_ended:
-                self.loss_reason = self.loss_reason or "its key has expired, or was changed"
+            if isinstance(error, ConditionFailedError) and self.has_block_ended:
+                self.loss_reason = self.loss_reason or _KEY_CHANGED
 
     # ------------------------------------------------------------------------------------------------------------------
 
@@ -331,7 +378,22 @@ class LockState:
         return max(deadline_at - self._clock(), 0.0)
 
     def _operations_until(self, deadline_at: float, *, tries: int | None = None) -> Operations:
-        return self._build_operations(max(self._time_left_s(deadline_at), _MIN_CALL_TIMEOUT_S), tries=tries)
+        return self._build_operations(self._call_timeout_s(deadline_at), tries=tries)
+
+    def _call_timeout_s(self, deadline_at: float) -> float:
+        return max(self._time_left_s(deadline_at), _MIN_CALL_TIMEOUT_S)
+
+    def _transact_within(
+        self, timeout_s: float, *, tries: int | None = None, idempotency_key: str | bool = True
+    ) -> Transact:
+        """Return a function that runs transactions, which together may take `timeout_s`."""
+        deadline_at = self._clock() + min(timeout_s, self._retries.deadline_s)
+
+        def transact(operations: Sequence[Operation]) -> Steps[list[Any]]:
+            limited = self._build_operations(self._time_left_s(deadline_at), tries=tries)
+            return limited.transaction(operations, idempotency_key=idempotency_key)
+
+        return transact
 
     def _build_operations(self, timeout_s: float, *, tries: int | None) -> Operations:
         deadline_s = min(max(timeout_s, 0.001), self._retries.deadline_s)

@@ -10,7 +10,6 @@ lazy import asyncio
 from kvcore.client._batch_operations import Check
 from kvcore.client._lock_state import LockState
 from kvcore.client._retry import Steps
-from kvcore.errors import LockLostError
 
 
 class _BaseLock[Event: (threading.Event, asyncio.Event)]:
@@ -29,7 +28,7 @@ class _BaseLock[Event: (threading.Event, asyncio.Event)]:
 
     @property
     def holder(self) -> str:
-        """The unique id of this holder. It is the value of the lock's key."""
+        """The value of the lock's key: the host and the process id, or else the `owner`, and then a unique id."""
         return self._state.holder
 
     def check(self) -> Check:
@@ -57,7 +56,17 @@ class _BaseLock[Event: (threading.Event, asyncio.Event)]:
     def _raise_if_lost(self, block_error: BaseException | None) -> None:
         self._signal_loss()
         if self._state.loss_reason and block_error is None:
-            raise LockLostError(f"the lock {self._state.name!r} was lost: {self._state.loss_reason}")
+            raise self._state.build_loss_error()
+
+    def _put(self, key: str, value: Any) -> Steps[None]:
+        try:
+            yield from self._state.put(key, value)
+        finally:
+            self._signal_loss()
+
+    def _check_held(self) -> None:
+        if not self._state.fencing_token or self._is_inherited() or self._state.has_block_ended:
+            raise RuntimeError("`put` works only inside the block of the lock, in the process that has entered it")
 
 
 class Lock(_BaseLock[threading.Event]):
@@ -68,6 +77,20 @@ class Lock(_BaseLock[threading.Event]):
         self._run_steps = run_steps
         self._stopped = threading.Event()
         self._threads: list[threading.Thread] = []
+        self._put_turn = threading.RLock()
+
+    def put(self, key: str, value: Any) -> None:
+        """Add a key to the lock, or change one. The value is stored as in `Client.put`.
+
+        If this raises `UnavailableError` with the outcome "unknown", the lock may carry the new value or the old one.
+
+        Raises:
+            LockLostError: the lock was lost, so the key was not written.
+            RequestError, ForbiddenError: the key or the value was refused. The lock is still held.
+        """
+        self._check_held()
+        with self._put_turn:
+            self._run_steps(self._put(key, value))
 
     def __enter__(self) -> Self:
         self._enter_once()
@@ -126,6 +149,13 @@ class AsyncLock(_BaseLock["asyncio.Event"]):
         super().__init__(state, asyncio.Event())
         self._run_steps = run_steps
         self._tasks: list[asyncio.Task[None]] = []
+        self._put_turn = asyncio.Lock()
+
+    async def put(self, key: str, value: Any) -> None:
+        """Add a key to the lock, or change one. See `Lock.put`."""
+        self._check_held()
+        async with self._put_turn:
+            await self._run_steps(self._put(key, value))
 
     async def __aenter__(self) -> Self:
         self._enter_once()

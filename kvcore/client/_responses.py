@@ -10,13 +10,14 @@ from typing import Final
 import msgspec
 
 from kvcore.client._endpoint import Endpoint
-from kvcore.errors import KvcoreError, RequestError, UnavailableError
+from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
 lazy from kvcore.client._urllib3 import decompress
 
 _ETAG: Final = re.compile(ETAG_PATTERN)
+_MAX_SHOWN_KEY: Final = 200
 _OUTAGE_STATUSES: Final = (404, 408, 429)
 """The client errors that mean an outage if they come from a proxy."""
 _NOT_FORWARDED: Final = (404, 429)
@@ -85,7 +86,15 @@ def to_error(problem: Problem, *, version: str | None = None, retry_after_s: flo
     error = build_error(problem, version=version, retry_after_s=retry_after_s)
     if isinstance(error, UnavailableError):
         error.status = problem.status
-    return error
+    return name_failed_key(error, problem.operations[0].key) if problem.operations else error
+
+
+def name_failed_key(error: KvcoreError, key: str) -> KvcoreError:
+    """Add the key to the message of a failed condition. The node leaves keys out of its messages."""
+    if not isinstance(error, ConditionFailedError):
+        return error
+    shown = key if len(key) <= _MAX_SHOWN_KEY else f"{key[:_MAX_SHOWN_KEY]}…"
+    return error.with_message(f"{error} (key {shown!r})")
 
 
 def _explain(problem: Problem, endpoint: Endpoint) -> str | None:
@@ -189,3 +198,15 @@ def parse_retry_after(response: ReceivedResponse) -> float:
     """Return the number of seconds in `Retry-After`, or 0."""
     text = response.headers.get("retry-after", "")
     return float(text) if text.isascii() and text.isdigit() else 0.0
+
+
+def naming_key[T](parse: Callable[[ReceivedResponse], T], key: str) -> Callable[[ReceivedResponse], T]:
+    """Return a parser for the write of one key, whose failed condition names that key."""
+
+    def parse_write(response: ReceivedResponse) -> T:
+        try:
+            return parse(response)
+        except ConditionFailedError as error:
+            raise name_failed_key(error, key) from None
+
+    return parse_write

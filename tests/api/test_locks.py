@@ -1,8 +1,10 @@
 """The locks of both clients and of kvctl, on a real node."""
 
 import asyncio
+import os
 import select
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -17,13 +19,14 @@ import httpx
 import pytest
 from anyio.from_thread import start_blocking_portal
 
-from deploy.servers.nodes import NodeProcess
+from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client, Increment, Retries, Value
-from kvcore.errors import ConditionFailedError, LockLostError, LockTimeoutError, UnavailableError
+from kvcore.errors import ConditionFailedError, ForbiddenError, LockLostError, LockTimeoutError, UnavailableError
 from kvcore.model import is_version
 from tests.support.fake_node import AsyncFakeTransport, FakeTransport, Handler, problem
 from tests.support.kvctl import KVCTL, kvctl
+from tests.support.tokens import hash_token, new_token
 
 OpenLock = Callable[..., Any]
 
@@ -88,6 +91,56 @@ def test_a_lock_has_one_holder(open_lock: OpenLock, other: Client) -> None:
     assert second.fencing_token > first.fencing_token
     assert not first.lost.is_set()
     assert first.remaining_s() == 0
+
+
+@pytest.mark.parametrize("owner", [None, "Zoë's job\n"])
+@pytest.mark.parametrize("timeout_s", [0, 0.1])
+def test_a_waiter_learns_who_holds_the_lock(open_lock, other, key, owner, timeout_s):
+    """The name is the host and the process, unless the holder has chosen one."""
+    with open_lock(owner=owner) as lock, pytest.raises(LockTimeoutError) as caught, open_lock(timeout_s=timeout_s):
+        pass
+    assert lock.holder.startswith(f"{owner or f'{socket.gethostname()}_{os.getpid()}'}_")
+    assert (caught.value.holder, repr(lock.holder) in str(caught.value)) == (lock.holder, True)
+
+
+@pytest.mark.parametrize(
+    ("value", "ttl_s"), [("secret", None), ({"secret": 1}, 60), (b"\xffsecret", 60)], ids=["text", "object", "bytes"]
+)
+def test_other_data_is_not_named_as_a_holder(open_lock, other, key, value, ttl_s):
+    other.put(key, value, ttl_s=ttl_s)
+    with pytest.raises(LockTimeoutError) as caught, open_lock(timeout_s=0):
+        pass
+    assert (caught.value.holder, "secret" in str(caught.value)) == (None, False)
+
+
+def test_threads_put_keys_while_the_lock_is_renewed(other, key):
+    """All keys end up with the same expiry."""
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(4) as pool:
+        patch.setattr("kvcore.client._lock_state._RENEW_AFTER", 0.0002)
+        with other.lock(key, keys={f"{key}/first": 0}) as lock:
+            list(pool.map(lambda number: lock.put(f"{key}/{number % 10}", number), range(30)))
+            values = other.snapshot(key)
+    assert (len(values), len({value.expires_at for value in values.values()})) == (12, 1)
+    assert other.snapshot(key) == {}
+
+
+@pytest.mark.slow
+def test_a_key_outside_the_prefixes_of_the_token_costs_no_lock(tmp_path):
+    """The refusal comes at once, even while another holder has the lock."""
+    token, file = new_token(), tmp_path / "tokens.toml"
+    file.write_text(
+        f'[[tokens]]\nname = "app"\nsha256 = "{hash_token(token).hex()}"\nscopes = ["read", "write"]\nprefixes = ["own/"]\n'
+    )
+    with running_node({"profile": "memory", "auth.file": str(file)}) as node, Client(node.url, token=token) as client:
+        with client.lock("own/lock", keys={"own/a": 1}) as lock:
+            with pytest.raises(ForbiddenError), client.lock("own/lock", keys={"own/b": 1, "foreign": 1}):
+                pass
+            with pytest.raises(ForbiddenError):
+                lock.put("foreign", 1)
+            client.expire("own/lock", 60)  # looks like a renewal whose response was lost
+            lock.put("own/c", 1)
+            assert list(client.snapshot("own/")) == ["own/a", "own/c", "own/lock"]
+        assert client.snapshot("own/") == {}
 
 
 @pytest.mark.parametrize("has_feed", [True, False])
@@ -274,6 +327,19 @@ def test_kvctl_reports_a_command_that_does_not_run(embedded: NodeProcess, other:
     assert kvctl(*arguments).exit_code == 127
     with other.lock(key, timeout_s=0):
         assert kvctl(*arguments).exit_code == 4
+
+
+def test_kvctl_names_the_holder_for_which_it_waits(embedded, other, key):
+    """Its own holder begins with `--owner`."""
+    with other.lock(key, owner="backup") as lock:
+        result = kvctl("lock", key, "--url", embedded.url, "--timeout", 0.1, "--", "true")
+    waiting, timeout = result.stderr.splitlines()
+    assert waiting == f"kvctl: waiting for the lock, because {lock.holder!r} holds it"
+    assert "within 0.1 s" in timeout
+
+    script = 'case "$KV_LOCK_HOLDER" in nightly_*) exit 7; esac'
+    result = kvctl("lock", key, "--url", embedded.url, "--owner", "nightly", "--", "sh", "-c", script)
+    assert (result.exit_code, result.stderr) == (7, "")
 
 
 @pytest.mark.parametrize(

@@ -123,14 +123,16 @@ export class Client {
     const target = `/raw${buildQuery({ key: checkText("key", key), ttl, expires_at: expiresAt, ack })}`;
     const body = encodeValue(value, mediaType);
     const headers = { "Content-Type": typeof body === "string" ? JSON_TYPE : mediaType || "application/octet-stream" };
-    return this.#write({ method: "PUT", target, headers, body, parse: parseWritten }, options, isConditional(options));
+    const parse = (reply: Reply) => parseWritten(reply, key);
+    return this.#write({ method: "PUT", target, headers, body, parse }, options, isConditional(options));
   }
 
   /** Delete a key. Deleting a key that does not exist succeeds. */
   async delete(key: string, options: DeleteOptions & Acknowledged & Abortable = {}): Promise<Written> {
     checkOptions(options, ...OPTIONS.delete, "ack", "signal");
     const target = `/kv${buildQuery({ key: checkText("key", key), ack: options.ack })}`;
-    return this.#write({ method: "DELETE", target, parse: parseWritten }, options, isConditional(options));
+    const parse = (reply: Reply) => parseWritten(reply, key);
+    return this.#write({ method: "DELETE", target, parse }, options, isConditional(options));
   }
 
   /**
@@ -372,7 +374,8 @@ export class Client {
   async revert(key: string, version: string, options: Conditions & Idempotent & Abortable = {}): Promise<Written> {
     checkOptions(options, "ifMatch", "ifAbsent", "idempotencyKey", "signal");
     const members = { key: checkText("key", key), version: checkText("version", version) };
-    return this.#write(buildPost("/history/revert", members, parseWritten), options, true);
+    const parse = (reply: Reply) => parseWritten(reply, key);
+    return this.#write(buildPost("/history/revert", members, parse), options, true);
   }
 
   /** Erase the earlier versions of keys, and their values in deletions. Return their number. It needs the scope admin. */
@@ -433,7 +436,8 @@ export class Client {
     checkOptions(options, ...OPTIONS[patch.op], "signal");
     const body = stringify({ data: { key: checkText("key", patch.key), ...buildPatch(patch) } });
     const headers = { "Content-Type": JSON_TYPE };
-    return this.#write({ method: "PATCH", target: "/kv", headers, body, parse: parsePatched }, options, true);
+    const parse = (reply: Reply) => parsePatched(reply, patch.key);
+    return this.#write({ method: "PATCH", target: "/kv", headers, body, parse }, options, true);
   }
 }
 

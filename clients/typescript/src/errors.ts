@@ -11,6 +11,8 @@ export interface FailedCondition {
   version: string | null;
 }
 
+const MAX_SHOWN_KEY = 200;
+
 interface Details {
   outcome: Outcome;
   type?: string | undefined;
@@ -97,9 +99,12 @@ export class UnavailableError extends KvcoreError {
 /** Another holder has kept the lock. Try again later. */
 export class LockTimeoutError extends KvcoreError {
   override readonly name = "LockTimeoutError";
+  /** The value of the lock's key, if the client could read one. */
+  readonly holder: string | undefined;
 
-  constructor(message: string) {
+  constructor(message: string, holder?: string) {
     super(message, { outcome: "not-applied" });
+    this.holder = holder;
   }
 }
 
@@ -123,10 +128,13 @@ export interface Problem {
   operations?: FailedCondition[];
 }
 
-/** Return the error for a problem. */
-export function buildError(problem: Problem, retryAfterMs = 0): KvcoreError {
+/** Return the error for a problem. `key` is that of the request, because the node leaves keys out of its messages. */
+export function buildError(problem: Problem, retryAfterMs = 0, key = problem.operations?.[0]?.key): KvcoreError {
   const { type, status, detail } = problem;
-  if (status === 412) return new ConditionFailedError(detail, { ...problem, outcome: "not-applied" });
+  if (status === 412) {
+    const shown = key && JSON.stringify(key.length > MAX_SHOWN_KEY ? `${key.slice(0, MAX_SHOWN_KEY)}…` : key);
+    return new ConditionFailedError(shown ? `${detail} (key ${shown})` : detail, { ...problem, outcome: "not-applied" });
+  }
   if (type === "/problems/cursor-expired") return new CursorExpiredError(detail, { type, status, outcome: "not-applied" });
   if (!isTemporary(status) || type === "/problems/unsupported") {
     return new RequestError(detail, { type, status, outcome: problem.outcome ?? "not-applied" });

@@ -9,11 +9,13 @@ import {
   LockTimeoutError,
   UnavailableError,
 } from "./errors.js";
-import { checkText } from "./json.js";
-import { checkOptions, SHORT_LIVED_PREFIX } from "./requests.js";
-import { type Effect, getDelayMs } from "./retry.js";
-import type { Transport } from "./transport.js";
-import type { Check, Lock, LockOptions, Operation, Result, Retries } from "./types.js";
+import { checkText, getTypeName } from "./json.js";
+import { buildPut, LockKeys, type Put, type Transact } from "./lockkeys.js";
+import { checkOptions, isWrite, resolveIdempotencyKey, SHORT_LIVED_PREFIX } from "./requests.js";
+import { getDelayMs, getWriteEffect } from "./retry.js";
+import { isNodeJs, type Transport } from "./transport.js";
+import type { ChangePage, Check, Idempotent, Lock, LockOptions, Retries } from "./types.js";
+import type { Value } from "./value.js";
 import { type Semaphore, sleep } from "./waiting.js";
 import { buildChangesCall } from "./watch.js";
 
@@ -24,6 +26,8 @@ const LOST_AFTER = 0.8;
 /** How long a call may take although the timeout or the lock has run out. */
 const MIN_CALL_MS = 3000;
 const MAX_POLL_SECONDS = 20;
+const HOLDER_TIMEOUT_MS = 1000;
+const MAX_HOLDER_BYTES = 1000;
 const KEY_CHANGED = "its key has expired, or was changed";
 
 /** One call of `Client.lock`. Times are those of `performance.now()`. */
@@ -39,6 +43,13 @@ export class LockState implements Lock {
   readonly #signal: AbortSignal | undefined;
   readonly #lost = new AbortController();
   readonly #stopped = new AbortController();
+  readonly #owner: string | undefined;
+  readonly #firstPuts: Put[];
+  #keys: LockKeys;
+  #idempotencyKey = "";
+  /** Ends when all calls of `put` so far have ended. */
+  #puts: Promise<unknown> = Promise.resolve();
+  #cursor: string | undefined;
   #hasFeed = true;
   #hasWarned = false;
   #mayOwnKey = false;
@@ -46,8 +57,8 @@ export class LockState implements Lock {
   #lostAt = -Infinity;
 
   constructor(transport: Transport, name: string, options: LockOptions) {
-    checkOptions(options, "ttlSeconds", "timeoutMs", "signal");
-    const { ttlSeconds = 30, timeoutMs = Infinity, signal } = options;
+    checkOptions(options, "ttlSeconds", "timeoutMs", "keys", "owner", "signal");
+    const { ttlSeconds = 30, timeoutMs = Infinity, keys = {}, owner = "", signal } = options;
     if (!Number.isInteger(ttlSeconds) || ttlSeconds < 1 || typeof timeoutMs !== "number" || !(timeoutMs >= 0)) {
       throw new TypeError("ttlSeconds must be a whole number of at least 1, and timeoutMs at least 0");
     }
@@ -59,6 +70,9 @@ export class LockState implements Lock {
     this.#timeoutMs = timeoutMs;
     this.#deadline = performance.now() + timeoutMs;
     this.#signal = signal;
+    this.#owner = checkText("owner", owner) || getDefaultOwner();
+    this.#firstPuts = listEntries(keys).map(([key, value]) => buildPut(name, key, value, ttlSeconds));
+    this.#keys = new LockKeys(name, this.holder, ttlSeconds, this.#firstPuts);
   }
 
   get lost(): AbortSignal {
@@ -71,7 +85,14 @@ export class LockState implements Lock {
   }
 
   check(): Check {
-    return { op: "check", key: this.#name, value: this.holder };
+    return this.#keys.check();
+  }
+
+  async put(key: string, value: unknown): Promise<void> {
+    const put = buildPut(this.#name, key, value, this.#ttlSeconds);
+    const result = this.#puts.then(() => this.#put(put));
+    this.#puts = result.catch(() => {});
+    return result;
   }
 
   async run<T>(work: (lock: Lock) => T): Promise<Awaited<T>> {
@@ -109,13 +130,35 @@ export class LockState implements Lock {
         await sleep(Math.min(delayMs, getMsUntil(this.#deadline)), this.#signal);
       }
     }
-    throw new LockTimeoutError(`the lock "${this.#name}" was not acquired within ${this.#timeoutMs} ms`);
+    const holder = await this.#readHolder();
+    const message = `the lock "${this.#name}" was not acquired within ${this.#timeoutMs} ms`;
+    throw new LockTimeoutError(holder ? `${message}: ${JSON.stringify(holder)} holds it` : message, holder);
+  }
+
+  /** Return who holds the lock now. Return undefined if it is free, the node fails, or its key has other data. */
+  async #readHolder(): Promise<string | undefined> {
+    try {
+      const value = await this.#read({ ...this.#transport.retries, tries: 1, deadlineMs: HOLDER_TIMEOUT_MS });
+      const holder = value?.expiresAt && value.bytes.length <= MAX_HOLDER_BYTES ? value.json() : undefined;
+      return typeof holder === "string" ? holder : undefined;
+    } catch {
+      this.#signal?.throwIfAborted();
+      return undefined;
+    }
+  }
+
+  async #read(retries: Retries): Promise<Value | undefined> {
+    const [value] = await this.#transactWithin(retries, this.#signal)([{ op: "get", key: this.#name }]);
+    return value as Value | undefined;
   }
 
   async #tryAcquire(): Promise<boolean> {
     // Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
     const bytes = crypto.getRandomValues(new Uint8Array(16));
-    this.holder = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+    const unique = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+    this.holder = this.#owner ? `${this.#owner}_${unique}` : unique;
+    this.#idempotencyKey = SHORT_LIVED_PREFIX + unique;
+    this.#keys = new LockKeys(this.#name, this.holder, this.#ttlSeconds, this.#firstPuts);
     [this.fencingToken, this.#mayOwnKey] = ["", true];
     const sentAt = performance.now();
     try {
@@ -145,32 +188,24 @@ export class LockState implements Lock {
   }
 
   async #create(deadline: number, signal?: AbortSignal): Promise<void> {
-    const key = this.#name;
-    // With the read, a token that could not renew the lock fails here.
-    const operations = [
-      { op: "put", key, value: this.holder, ttlSeconds: this.#ttlSeconds, ifAbsent: true },
-      { op: "get", key },
-    ] as const;
-    const [written] = await this.#commit(operations, "briefly-idempotent", this.#limitTo(deadline), signal);
-    this.fencingToken = written!.version;
+    const transact = this.#transactWithin(this.#limitTo(deadline), signal, { idempotencyKey: this.#idempotencyKey });
+    this.fencingToken = await this.#keys.create(transact);
   }
 
   /** Return true when the key is gone, or false at the deadline. */
   async #waitUntilFree(): Promise<boolean> {
-    let cursor: string | undefined;
     for (let polls = 0; getMsUntil(this.#deadline);) {
       // The cursor comes before the read, so the feed has every release that the read misses.
-      cursor ??= await this.#readCursor();
-      const read = { op: "get", key: this.#name } as const;
-      const [value] = await this.#commit([read], "read", this.#limitTo(this.#deadline), this.#signal);
+      this.#cursor ??= await this.#readCursor();
+      const value = await this.#read(this.#limitTo(this.#deadline));
       if (!value) return true;
       const delayMs = getDelayMs(this.#transport.retries, polls + 1, 0);
-      let expiresInMs = "expiresAt" in value && value.expiresAt ? value.expiresAt.getTime() - Date.now() : Infinity;
+      let expiresInMs = value.expiresAt ? value.expiresAt.getTime() - Date.now() : Infinity;
       if (expiresInMs === Infinity) this.#warnOfLastingKey();
       if (expiresInMs <= 0) [expiresInMs, polls] = [delayMs, polls + 1]; // our clock is ahead of the node's
       const wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
-      cursor &&= await this.#waitForRelease(cursor, wakeAt);
-      if (!cursor) {
+      if (await this.#waitForRelease(wakeAt)) return true;
+      if (!this.#cursor) {
         polls++;
         await sleep(Math.min(delayMs, getMsUntil(wakeAt)), this.#signal);
       }
@@ -201,27 +236,32 @@ export class LockState implements Lock {
   }
 
   /**
-   * Wait until the key is deleted, or until `wakeAt`. Each renewal moves that time, at most to the deadline. Return the
-   * next cursor, or undefined if the feed failed.
+   * Return true when the key is deleted, or false at `wakeAt`. Each renewal moves that time, at most to the deadline.
+   * If the feed fails, return false at once, and drop the cursor.
    */
-  async #waitForRelease(after: string, wakeAt: number): Promise<string | undefined> {
-    if (!(await this.#watchSlots.acquire(0, this.#signal))) return undefined;
+  async #waitForRelease(wakeAt: number): Promise<boolean> {
+    let after = this.#cursor;
+    this.#cursor = undefined;
+    if (!after || !(await this.#watchSlots.acquire(0, this.#signal))) return false;
     try {
-      for (let remainingMs; (remainingMs = getMsUntil(wakeAt));) {
+      let isDeleted = false;
+      for (let remainingMs; !isDeleted && (remainingMs = getMsUntil(wakeAt));) {
         const call = buildChangesCall(this.#name, { after }, Math.min(Math.ceil(remainingMs / 1000), MAX_POLL_SECONDS));
-        const page = await this.#transport.send(call, this.#signal, remainingMs);
+        const page: ChangePage = await this.#transport.send(call, this.#signal, remainingMs);
         after = page.cursor;
         for (const change of page.changes) {
           if (change.key !== this.#name) continue;
-          // Without an expiry, the key was deleted or never expires, so read it now.
+          isDeleted = change.deleted;
+          // A key without an expiry is read now, for the warning.
           const expiresInMs = !change.deleted && change.expiresAt ? change.expiresAt.getTime() - Date.now() : 0;
           wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
         }
       }
-      return after;
+      this.#cursor = after;
+      return isDeleted;
     } catch (error) {
       if (!(error instanceof KvcoreError)) throw error;
-      return undefined;
+      return false;
     } finally {
       this.#watchSlots.release();
     }
@@ -268,22 +308,39 @@ export class LockState implements Lock {
   /** Try once to renew the key. Return when the request was sent. */
   async #renew(deadlineMs: number, signal: AbortSignal | undefined): Promise<number> {
     const sentAt = performance.now();
-    const expire = { op: "expire", key: this.#name, ttlSeconds: this.#ttlSeconds } as const;
     const retries = { ...this.#transport.retries, tries: 1, deadlineMs };
-    // Renewing twice does no harm, so the store need not remember each renewal.
-    await this.#commit([this.check(), expire], "idempotent", retries, signal);
+    // A renewal is never sent again, so the store need not remember it.
+    await this.#keys.renew(this.#transactWithin(retries, signal, { idempotencyKey: false }));
     return sentAt;
+  }
+
+  /** Write a key that the lock carries, which renews the lock too. */
+  async #put(put: Put): Promise<void> {
+    if (!this.#isActive()) {
+      throw this.#lost.signal.reason ?? new TypeError("put works only until the work of the lock has ended");
+    }
+
+    const sentAt = performance.now();
+    try {
+      await this.#keys.put(this.#transactWithin(this.#limitTo(this.#lostAt), undefined), put);
+    } catch (error) {
+      if (!(error instanceof ConditionFailedError)) throw error;
+      if (this.#isActive()) this.#lose(KEY_CHANGED);
+      throw this.#lost.signal.reason ?? new LockLostError(`the lock "${this.#name}" was released`);
+    }
+    if (this.#isActive()) this.#extend(sentAt);
   }
 
   /** Count the TTL from before the request. The node cannot have started it earlier. */
   #extend(sentAt: number): void {
+    if (sentAt + this.#ttlMs * LOST_AFTER < this.#lostAt) return; // a slow `put` can end after a later renewal
     this.#renewAt = sentAt + this.#ttlMs * RENEW_AFTER;
     this.#lostAt = sentAt + this.#ttlMs * LOST_AFTER;
   }
 
   // --- releasing ---
 
-  /** Delete the key if it is this holder's. If no node responds, leave it to expire. */
+  /** Delete the keys if the lock is this holder's. If no node responds, leave them to expire. */
   async #release(): Promise<void> {
     if (!this.#mayOwnKey) return;
     this.#mayOwnKey = false;
@@ -291,8 +348,7 @@ export class LockState implements Lock {
     // has expired, the repeat at worst takes a free lock, which the next step deletes.
     if (!this.fencingToken) await this.#create(-Infinity).catch(() => {});
     try {
-      const operations = [this.check(), { op: "delete", key: this.#name } as const];
-      await this.#commit(operations, "briefly-idempotent", this.#limitTo(this.#lostAt));
+      await this.#keys.delete(this.#transactWithin(this.#limitTo(this.#lostAt), undefined));
     } catch (error) {
       if (error instanceof ConditionFailedError && this.#stopped.signal.aborted) this.#lose(KEY_CHANGED);
     }
@@ -309,19 +365,32 @@ export class LockState implements Lock {
     return { ...retries, deadlineMs: Math.min(Math.max(getMsUntil(deadline), MIN_CALL_MS), retries.deadlineMs) };
   }
 
-  #commit(
-    operations: readonly (Operation | Check)[],
-    effect: Effect,
-    retries: Retries,
-    signal?: AbortSignal,
-  ): Promise<Result[]> {
-    const call = buildTransactionCall(operations);
-    // A holder puts its key once and deletes it once, so this names the request.
-    const key = `${SHORT_LIVED_PREFIX}${this.holder}-${operations[0]!.op}`;
-    const headers = { ...call.headers, "Idempotency-Key": effect === "briefly-idempotent" ? key : undefined };
-    // A holder must not lose its lock because its own client is busy.
-    return this.#transport.run({ ...call, headers, isUrgent: Boolean(this.fencingToken) }, effect, signal, retries);
+  /** Return a function that runs transactions, which together may take the `deadlineMs` of `retries`. */
+  #transactWithin(retries: Retries, signal: AbortSignal | undefined, options: Idempotent = {}): Transact {
+    const deadline = performance.now() + retries.deadlineMs;
+    return (operations) => {
+      const call = buildTransactionCall(operations);
+      const writes = operations.some(isWrite);
+      const idempotencyKey = resolveIdempotencyKey(options, writes);
+      const headers = { ...call.headers, "Idempotency-Key": idempotencyKey };
+      const effect = writes ? getWriteEffect(true, idempotencyKey) : "read";
+      const limits = { ...retries, deadlineMs: Math.max(getMsUntil(deadline), 1) };
+      // A holder must not lose its lock because its own client is busy.
+      return this.#transport.run({ ...call, headers, isUrgent: Boolean(this.fencingToken) }, effect, signal, limits);
+    };
   }
+}
+
+/** Return the host and the process id. Outside Node.js, neither is known. */
+function getDefaultOwner(): string | undefined {
+  const { process } = globalThis as any;
+  return isNodeJs() ? `${process.getBuiltinModule("node:os").hostname()}_${process.pid}` : undefined;
+}
+
+function listEntries(keys: NonNullable<LockOptions["keys"]>): [string, unknown][] {
+  const type = getTypeName(keys);
+  if (type !== "Map" && type !== "Object") throw new TypeError(`keys must be an object or a Map, not ${type}`);
+  return type === "Map" ? [...(keys as Map<string, unknown>)] : Object.entries(keys);
 }
 
 function getMsUntil(time: number): number {

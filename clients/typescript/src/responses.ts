@@ -40,13 +40,13 @@ const VERSION = /^(?:[0-9a-f]{24}){1,2}$/;
 /** A proxy that compresses a response puts `W/` before the ETag, or a suffix such as `-gzip` after the version. */
 const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})(?:-[!#-~]+)?"$/;
 
-/** Return the JSON body, or throw the error in the response. */
-export function parseJson(reply: Reply): any {
+/** Return the JSON body, or throw the error in the response. A failed condition names `key`. */
+export function parseJson(reply: Reply, key?: string): any {
   decoder ??= new TextDecoder();
   const document = parseResponse(decoder.decode(reply.body));
   if (isSuccess(reply.status)) return document;
   expect(document.type.startsWith("/problems/") && document.status === reply.status);
-  throw buildError({ version: getVersion(reply), ...document }, getRetryAfterMs(reply));
+  throw buildError({ version: getVersion(reply), ...document }, getRetryAfterMs(reply), key);
 }
 
 export function getRetryAfterMs(reply: Reply): number {
@@ -79,13 +79,13 @@ export function describe(key: string, { version, mediaType, expiresAt }: Value, 
   return { key, version, sizeBytes, mediaType, expiresAt, value: undefined };
 }
 
-export function parseWritten(reply: Reply): Written {
-  const { data, detail } = parseJson(reply);
+export function parseWritten(reply: Reply, key?: string): Written {
+  const { data, detail } = parseJson(reply, key);
   return toWritten({ ...data, detail });
 }
 
-export function parsePatched(reply: Reply): Value {
-  const { data } = parseJson(reply);
+export function parsePatched(reply: Reply, key: string): Value {
+  const { data } = parseJson(reply, key);
   if (data.value_gone) throw new ValueGoneError(data.version);
   return toValue(data);
 }
@@ -93,12 +93,12 @@ export function parsePatched(reply: Reply): Value {
 export function parseResults(operations: readonly (Operation | Check)[], reply: Reply): (Result | KvcoreError)[] {
   const { data } = parseJson(reply);
   expect(data.length === operations.length);
-  return operations.map(({ op }, index) => {
+  return operations.map(({ op, key }, index) => {
     const item = data[index];
     if (op === "check") return undefined;
     if (item.value_gone) return new ValueGoneError(item.version);
     if (!item.problem) return op === "put" || op === "delete" ? toWritten(item) : toValue(item);
-    const error = buildError(item.problem);
+    const error = buildError(item.problem, 0, key);
     return op === "get" && isMissing(error) ? undefined : error;
   });
 }

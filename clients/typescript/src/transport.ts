@@ -244,7 +244,7 @@ function mayBeLocalOutage(error: KvcoreError): boolean {
 }
 
 /** Other runtimes imitate `process`, but have their own user agent. */
-function isNodeJs(): boolean {
+export function isNodeJs(): boolean {
   const { navigator } = globalThis as { navigator?: Navigator };
   return navigator?.userAgent?.startsWith("Node.js") ?? false;
 }

@@ -147,6 +147,10 @@ export interface LockOptions {
   ttlSeconds?: number | undefined;
   /** How long to wait for the lock. 0 tries once. Default: no limit. */
   timeoutMs?: number | undefined;
+  /** Up to 499 keys with their values, which are written, renewed and deleted together with the lock. */
+  keys?: Readonly<Record<string, unknown>> | ReadonlyMap<string, unknown> | undefined;
+  /** Names the holder, in place of the host and the process id. */
+  owner?: string | undefined;
   /** Ends the wait, which then throws the signal's `reason`. It does not end the work. */
   signal?: AbortSignal | undefined;
 }
@@ -157,12 +161,18 @@ export interface Lock {
   readonly lost: AbortSignal;
   /** A string that sorts after the fencing tokens of all earlier holders. Renewals do not change it. */
   readonly fencingToken: string;
-  /** The unique id of this holder. It is the value of the lock's key. */
+  /** The value of the lock's key: in Node.js the host and the process id, or else the `owner`, and then a unique id. */
   readonly holder: string;
   /** The time until `lost` aborts if no renewal succeeds. It is 0 if the lock is not held. */
   readonly remainingMs: number;
   /** Return an operation that lets a transaction commit only while this holder has the lock. */
   check(): Check;
+  /**
+   * Add a key to the lock, or change one. The value is stored as in `Client.put`. A refusal does not end the lock. After
+   * an `UnavailableError` with the outcome "unknown", the lock may carry the new value or the old one.
+   * @throws LockLostError if the lock was lost, so that the key was not written.
+   */
+  put(key: string, value: unknown): Promise<void>;
 }
 
 /** An operation of a batch or a transaction. It does what the method of the same name does. */
@@ -259,6 +269,11 @@ export interface Mirror<T> extends ReadonlyMap<string, T>, Disposable {
   readonly errors: ReadonlyMap<string, Error>;
   /** Return all keys at one moment, in which no transaction is split. The result never changes. */
   copy(): ReadonlyMap<string, T>;
+  /**
+   * Resolve when the mirror has every write that was acknowledged before this call. That takes a request.
+   * @throws UnavailableError if the node cannot say what has changed. The mirror stays as it is.
+   */
+  refresh(options?: Abortable): Promise<void>;
   /** Stop following, so that Node.js can exit. Reads then throw. Aborting the `signal` does the same. */
   close(): void;
 }

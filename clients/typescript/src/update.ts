@@ -9,7 +9,7 @@ import { buildTransactionCall } from "./batch.js";
 import { ConditionFailedError, RequestError } from "./errors.js";
 import { checkText, parseExactly, splitItems, splitMembers, stringify } from "./json.js";
 import { buildQuery, checkOptions, formatExpiry, JSON_TYPE, resolveIdempotencyKey } from "./requests.js";
-import { parseWritten } from "./responses.js";
+import { parseWritten, type Reply } from "./responses.js";
 import type { Transport } from "./transport.js";
 import type { UpdateOptions } from "./types.js";
 import type { Value } from "./value.js";
@@ -95,7 +95,7 @@ async function runRound<T>(
     ...(current ? { "If-Match": `"${current.version}"` } : { "If-None-Match": "*" }),
   };
   const target = `/raw${buildQuery({ key, ...expiry, ack: "stored" })}`;
-  const write = { method: "PUT", target, headers, body, parse: parseWritten };
+  const write = { method: "PUT", target, headers, body, parse: (reply: Reply) => parseWritten(reply, key) };
   try {
     await transport.run(write, "briefly-idempotent", options.signal, retries);
   } catch (error) {

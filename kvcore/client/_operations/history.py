@@ -6,7 +6,7 @@ from kvcore.client._arguments import build_query, to_int, to_key, to_str
 from kvcore.client._batch_operations import Get, Put, Written, encode_json
 from kvcore.client._operations.one_key import OneKeyOperations, parse_value
 from kvcore.client._operations.writes import build_write, parse_written, resolve_idempotency_key
-from kvcore.client._responses import json_parser
+from kvcore.client._responses import json_parser, naming_key
 from kvcore.client._retry import Call, Steps
 from kvcore.errors import RequestError
 from kvcore.model import JSON, is_version
@@ -139,7 +139,8 @@ class HistoryOperations(OneKeyOperations):
 
         # A revert needs an idempotency key, because its first attempt can push `version` out of the history.
         effective_key = resolve_idempotency_key(idempotency_key, is_needed=True)
-        call = build_write("POST", "/history/revert", parse_written, body, effective_key, if_match, if_absent)
+        parse = naming_key(parse_written, key)
+        call = build_write("POST", "/history/revert", parse, body, effective_key, if_match, if_absent)
         return self._tracker.track([Put(key, None)], self._retrier.run(call))
 
 

@@ -38,6 +38,7 @@ from kvcore.client._responses import (
     get_media_type,
     get_version,
     has_problem,
+    naming_key,
     parse_expiry,
     parse_json,
     parse_retry_after,
@@ -366,7 +367,7 @@ class OneKeyOperations:
         call = build_write(
             method,
             target,
-            parse_written,
+            naming_key(parse_written, operation.key) if is_conditional else parse_written,
             body,
             operation.idempotency_key,
             operation.if_match,
@@ -390,9 +391,8 @@ class OneKeyOperations:
 
         if_absent = not isinstance(patch, Expire) and patch.if_absent
         join = Join(patch, "conditional")
-        call = build_write(
-            "PATCH", "/kv", _parse_patched_value, body, resolved_idempotency_key, patch.if_match, if_absent, join=join
-        )
+        parse = naming_key(_parse_patched_value, patch.key)
+        call = build_write("PATCH", "/kv", parse, body, resolved_idempotency_key, patch.if_match, if_absent, join=join)
         return self._tracker.track((patch,), self._retrier.run(call))
 
 

@@ -1,4 +1,5 @@
 import { once } from "node:events";
+import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Lock, LockLostError, LockTimeoutError } from "kvcore";
 import { expect, test, vi } from "vitest";
@@ -165,4 +166,97 @@ test("a lock with the default TTL outlasts 15 seconds in which all requests are 
     performance.now() < (endsAt ??= performance.now() + 15_000) ? undefined : pass(response, forward);
   const proxy = await startProxy([pass, ...Array(30).fill(drop)]);
   await proxy.client.lock(newKey(), () => sleep(26_000));
+});
+
+const readAll = async (prefix: string) =>
+  Object.fromEntries([...(await client.snapshot(prefix))].map(([key, value]) => [key.slice(prefix.length), value.json()]));
+
+test("a waiter learns who holds the lock, and a failed condition names its key", async () => {
+  const name = newKey();
+  for (const owner of [undefined, "Zoë's job"]) {
+    const work = async ({ holder }: Lock) => {
+      expect(holder.startsWith(`${owner ?? `${hostname()}_${process.pid}`}_`)).toBe(true);
+      const error = { holder, message: expect.stringContaining(holder) };
+      await expect(client.lock(name, () => {}, { timeoutMs: 0 })).rejects.toMatchObject(error);
+    };
+    await client.lock(name, work, { owner });
+  }
+
+  const ifMatch = "*";
+  for (const write of [
+    () => client.put(name, 1, { ifMatch }),
+    () => client.delete(name, { ifMatch }),
+    () => client.increment(name, 1, { maximum: 0 }),
+    () => client.transaction([{ op: "get", key: "other" }, { op: "check", key: name, ifMatch }]),
+    async () => Promise.reject((await client.batch([{ op: "delete", key: name, ifMatch }]))[0]),
+  ]) {
+    await expect(write()).rejects.toThrow(`(key "${name}")`);
+  }
+});
+
+test("its keys come, stay and go with it, unless somebody else writes them", async () => {
+  const warn = vi.spyOn(console, "warn").mockImplementation(() => {});
+  const prefix = newKey();
+  const keys = new Map(["kept", "changed", "deleted"].map((name) => [prefix + name, { by: "holder" }]));
+  const work = async (lock: Lock) => {
+    await Promise.all([1, 2, 3].map((load) => lock.put(`${prefix}load`, load)));
+    await client.put(`${prefix}changed`, "other");
+    await client.delete(`${prefix}deleted`);
+    await sleep(4000); // longer than the TTL
+    expect(await readAll(prefix)).toEqual({ kept: { by: "holder" }, changed: "other", load: 3 });
+    return lock;
+  };
+  const lock = await client.lock(newKey(), work, { ttlSeconds: 3, keys });
+  expect(await readAll(prefix)).toEqual({ changed: "other" });
+  expect(warn).toHaveBeenCalledWith(expect.stringContaining("no longer carries"));
+  await expect(lock.put(`${prefix}late`, 1)).rejects.toThrow(/until the work/);
+  warn.mockRestore();
+});
+
+test.each(["lost", "late"])("a put whose request or response is %s leaves no key behind", async (kind) => {
+  const prefix = newKey();
+  let deliver: (() => Promise<unknown>) | undefined;
+  const late: Fault = (response, forward) => ((deliver = forward), response.destroy());
+  // The requests acquire the lock, read the new key, and write it.
+  const proxy = await startProxy([pass, pass, kind === "lost" ? lose : late], { retries: { tries: 1 } });
+  const work = async (lock: Lock) => {
+    await expect(lock.put(`${prefix}b`, 2)).rejects.toMatchObject({ outcome: "unknown" });
+    await lock.put(`${prefix}a`, 3);
+    await deliver?.();
+    const values = [...(await client.snapshot(prefix)).values()];
+    expect([values.length, new Set(values.map(({ expiresAt }) => Number(expiresAt))).size]).toEqual([kind === "lost" ? 3 : 2, 1]);
+  };
+  await proxy.client.lock(`${prefix}lock`, work, { keys: { [`${prefix}a`]: 1 } });
+  expect(await readAll(prefix)).toEqual({});
+});
+
+test("a deposed holder leaves the keys of its successor", async () => {
+  const prefix = newKey();
+  const [name, keys] = [newKey(), { [`${prefix}leader`]: "same" }];
+  const work = async (deposed: Lock) => {
+    await client.delete(name);
+    const succeed = async () => {
+      await expect(deposed.put(`${prefix}leader`, "deposed")).rejects.toThrow(LockLostError);
+      expect([deposed.lost.aborted, await readAll(prefix)]).toEqual([true, { leader: "same" }]);
+    };
+    await client.lock(name, succeed, { keys });
+  };
+  await expect(client.lock(name, work, { keys })).rejects.toThrow(LockLostError);
+});
+
+test("refused keys leave nothing, and cost no lock", async () => {
+  const prefix = newKey();
+  const [name, large] = [`${prefix}lock`, "x".repeat(2 ** 20)];
+  const many = new Map(Array.from({ length: 500 }, (_, number) => [prefix + number, 1]));
+  await expect(client.lock(name, () => {}, { keys: many })).rejects.toThrow(/at most 499/);
+  await expect(client.lock(name, () => {}, { keys: [name] as never })).rejects.toThrow(/object or a Map/);
+  await expect(client.lock(name, () => {}, { keys: { [`${prefix}a`]: large } })).rejects.toMatchObject({ status: 413 });
+  expect(await readAll(prefix)).toEqual({});
+
+  await client.lock(name, async (lock) => {
+    await expect(lock.put(`${prefix}a`, large)).rejects.toMatchObject({ status: 413 });
+    await expect(lock.put(name, 1)).rejects.toThrow(/its own key/);
+    await lock.put(`${prefix}b`, 1);
+    expect(Object.keys(await readAll(prefix))).toEqual(["b", "lock"]);
+  });
 });

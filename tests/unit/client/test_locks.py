@@ -27,7 +27,14 @@ from tests.unit.node.conftest import anyio_backend
 
 __all__ = ("anyio_backend",)
 
-COMMITTED = data_response([stored_result(), stored_result()])
+
+def committed(version=VERSION):
+    """Return a response that suits an acquisition, a renewal and a release."""
+    result = stored_result(version=version) | {"value": "holder", "media_type": "application/json"}
+    return data_response([result, result])
+
+
+COMMITTED = committed()
 TAKEN = problem(412, "condition-failed")
 DOWN = problem(503, "unavailable", outcome="not-applied")
 
@@ -52,8 +59,8 @@ async def client(node: FakeNode) -> AsyncIterator[AsyncClient]:
 
 
 async def test_a_lock_is_renewed_after_each_sixth_of_its_ttl(node: FakeNode, client: AsyncClient) -> None:
-    """Each renewal and the release check the holder. The fencing token stays."""
-    node.respond_with(COMMITTED, data_response([stored_result(version="f" * 24)] * 2))
+    """Each renewal and the release check the holder, and expect the last version. The fencing token stays."""
+    node.respond_with(COMMITTED, committed("f" * 24))
     async with client.lock("k", ttl_s=30) as lock:
         await asyncio.sleep(41)
         assert lock.fencing_token == VERSION
@@ -62,8 +69,9 @@ async def test_a_lock_is_renewed_after_each_sixth_of_its_ttl(node: FakeNode, cli
     first, *renewals, release = (json.loads(request.content)["operations"] for request in node.requests)
     check = {"op": "check", "key": "k", "value": lock.holder}
     assert first[0] == {"op": "put", "key": "k", "value": lock.holder, "ttl": 30, "if_none_match": "*"}
-    assert renewals == [[check, {"op": "patch", "key": "k", "ttl": 30}]] * 8
-    assert release == [check, {"op": "delete", "key": "k"}]
+    versions = [VERSION, *["f" * 24] * 7]
+    assert renewals == [[check, {"op": "patch", "key": "k", "ttl": 30, "if_match": each}] for each in versions]
+    assert release == [check, {"op": "delete", "key": "k", "if_match": "f" * 24}]
 
 
 async def test_a_lock_survives_a_short_outage(node: FakeNode, client: AsyncClient) -> None:
