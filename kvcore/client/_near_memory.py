@@ -177,6 +177,17 @@ class NearMemory:
         self.hits += 1
         return entry
 
+    def age_by(self, duration_s: float) -> None:
+        """Make all entries older, for the imitation of an outage. A page that is on its way no longer counts."""
+        with self.lock:
+            holders: list[PrefixFeed | NearEntry] = [*self.feeds, *self.entries.values()]
+            for confirmation in {id(each.confirmation): each.confirmation for each in holders}.values():
+                confirmation.at -= duration_s
+                confirmation.at_unix_s -= duration_s
+            for feed in self.feeds:
+                feed.follower = None
+                feed.confirm(feed.confirmation.at, feed.confirmation.at_unix_s)
+
     # --- stale reads --------------------------------------------------------------------------------------------------
 
     def find_stale(self, key: str, max_age_s: float) -> NearEntry | None:

@@ -7,8 +7,8 @@ pytest loads this module wherever kvcore is installed, so each fixture imports w
 # ruff: noqa: PLC0415 - fixtures import when they run, see above
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, suppress
 from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kvcore.client import AsyncClient, Client
     from kvcore.testing.pytest_plugin._server import BackgroundServer
 
-__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_config", "kvcore_plugins", "kvcore_url")
+__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_config", "kvcore_outage", "kvcore_plugins", "kvcore_url")
 
 NOT_TESTED: Final = "kvcore has not tested "
 """Begins the reason of a conformance test that is skipped because it does not apply to the backend."""
@@ -40,7 +40,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     if needs_server:
         # An error here would stop the whole run. The fixtures import again, so only the tests that use them fail.
         with suppress(Exception):
-            import_module("kvcore.client")
+            import_module("kvcore.testing.pytest_plugin._outage")
             import_module("kvcore.testing.pytest_plugin._server").finish_imports()
 
 
@@ -120,3 +120,17 @@ def kvcore_async_client(kvcore_url: str) -> AsyncClient:
     # The server keeps no connection open, so there is nothing to close. A plain fixture suits every runner and loop
     # scope.
     return AsyncClient(kvcore_url)
+
+
+@pytest.fixture
+def kvcore_outage(_kvcore_server: BackgroundServer, kvcore_url: str) -> Callable[..., AbstractContextManager[None]]:
+    """Provide a function that imitates an outage of the node at `kvcore_url` for a `with` block.
+
+    In the block, each request gets 503. The clients of this process behave as if the outage had begun `elapsed_s`
+    seconds ago, by default 30. So a lock with the default TTL is lost and free at once, and mirrors and near caches
+    serve values only if their `stale_if_error_s` is longer. Other keys do not expire any earlier. After the block,
+    mirrors are current, and calls with a fallback reach the node again.
+    """
+    from kvcore.testing.pytest_plugin._outage import imitate_outage
+
+    return lambda elapsed_s=30.0: imitate_outage(_kvcore_server, kvcore_url, elapsed_s)

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import entry_points
 from typing import Any, Final, cast
 
+import anyio
 import uvicorn
 import uvloop
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -20,6 +21,9 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.problems import problem
 from kvcore.node.tuning import Tuning
 from kvcore.registry import GROUP, load_plugins
+
+BYPASS_HEADER: Final = "kvcore-bypass-outage"
+_OUTAGE: Final = problem("unavailable", "the test imitates an outage", outcome="not-applied")
 
 
 class _QueueByDefault:
@@ -53,6 +57,8 @@ class BackgroundServer:
         self._plugins = load_plugins(extra=_OWN_PLUGINS.items())
         self._numbers = itertools.count(1)
         self._apps: dict[str, Application] = {}
+        self._is_interrupted = False
+        self._polls: set[anyio.CancelScope] = set()
 
     @contextmanager
     def open_node(self, settings: Mapping[str, Any], extra: Mapping[str, object]) -> Iterator[str]:
@@ -71,11 +77,53 @@ class BackgroundServer:
         with self._portal.wrap_async_context_manager(self._mount(app)) as url:
             yield url
 
+    @contextmanager
+    def interrupt(self) -> Iterator[None]:
+        """Respond with 503, also to the watchers that wait."""
+
+        def set_interrupted(is_interrupted: bool) -> None:
+            self._is_interrupted = is_interrupted
+            for poll in self._polls if is_interrupted else ():
+                poll.cancel()
+
+        was_interrupted = self._is_interrupted
+        self._portal.call(set_interrupted, True)
+        try:
+            yield
+        finally:
+            self._portal.call(set_interrupted, was_interrupted)
+
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Pass a request to the node that its path names."""
         path = "/".join(scope["path"].split("/")[:2])
         app = self._apps.get(path) or problem("no-such-resource", "no running test has a node at this path")
-        await app(scope | {"root_path": path}, receive, send)
+        if self._is_interrupted and BYPASS_HEADER.encode() not in dict(scope["headers"]):
+            while (await receive()).get("more_body"):  # closing with an unread body would reset the connection
+                pass
+            await _OUTAGE(scope, receive, send)
+        elif scope["path"] == f"{path}/changes":
+            await self._serve_watcher(app, scope | {"root_path": path}, receive, send)
+        else:
+            await app(scope | {"root_path": path}, receive, send)
+
+    async def _serve_watcher(self, app: Any, scope: Any, receive: Any, send: Any) -> None:
+        """Let `interrupt` cancel the request. The node then responds with 503, but leaves a stream unfinished."""
+        is_unfinished = False
+
+        async def note_progress(message: Any) -> None:
+            nonlocal is_unfinished
+            is_unfinished = message["type"] == "http.response.start" or message.get("more_body", False)
+            await send(message)
+
+        with anyio.CancelScope() as poll:
+            self._polls.add(poll)
+            try:
+                await app(scope, receive, note_progress)
+            finally:
+                self._polls.remove(poll)
+
+        if poll.cancel_called and is_unfinished:
+            await send({"type": "http.response.body"})
 
     @asynccontextmanager
     async def _mount(self, app: Application) -> AsyncIterator[str]:
