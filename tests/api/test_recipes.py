@@ -293,7 +293,7 @@ def test_renewals_keep_no_copies_of_a_session(tmp_path: Path, kind: str) -> None
 
 def test_a_deposed_leader_is_replaced(embedded: NodeProcess) -> None:
     """It cannot commit, and becomes a candidate again."""
-    lead = load_recipe("Elect a leader")["lead"]
+    lead = load_recipe("Elect a leader and find it")["lead"]
     tokens: list[str] = []
 
     def work(lock: Lock) -> None:
@@ -304,7 +304,7 @@ def test_a_deposed_leader_is_replaced(embedded: NodeProcess) -> None:
         raise StoppedError
 
     with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:
-        for call in [pool.submit(lead, client, "test", work, interval_s=0.01) for _ in range(2)]:
+        for call in [pool.submit(lead, client, "test", "address", work, interval_s=0.01) for _ in range(2)]:
             assert isinstance(call.exception(30), StoppedError)
         assert len(tokens) == 3
         assert list(read_values(client, "terms/")) == tokens[1:]
