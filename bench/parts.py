@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
-from bench import bulk, clients, comparison, queueing, rates, resp, rivals, stores
+from bench import bulk, clients, comparison, locks, queueing, rates, resp, rivals, stores
 from bench.context import BenchContext
 from bench.interfaces.part import interfaces
 from bench.measure import Sample
@@ -28,6 +28,7 @@ class Part(NamedTuple):
 
 PARTS: Final = {
     "bulk": Part(bulk.bulk, seconds=0),
+    "locks": Part(locks.locks, seconds=0),
     "resp": Part(resp.resp),
     "rivals": Part(rivals.rivals),
     "clients": Part(clients.clients, seconds=1),

@@ -55,7 +55,7 @@ def _list_figures(result: Result) -> list[list[str]]:
 
 def _format_cell(result: Result, medians: Sample, figure: str) -> str:
     series = result.series(medians.system, medians.case, figure, medians.x)
-    if figure in ("ratio", "cpu_ratio"):
+    if figure in ("ratio", "cpu_ratio", "time_ratio"):
         return format_range(series)
     if result.part == "rates":  # a median alone would hide the runs that missed a limit
         return format_range(series, format_number)

@@ -13,6 +13,8 @@ FIGURES: Final = {
     "per_s": "operations/s",
     "reference_per_s": "reference operations/s",
     "time_ms": "ms",
+    "reference_time_ms": "reference ms",
+    "time_ratio": "time ratio",
     "delivery_s": "s to deliver",
     "reference_delivery_s": "reference s",
     "ratio": "throughput ratio",
