@@ -33,7 +33,7 @@ class EtcdLocks:
             renewals.cancel()
 
     async def _keep_alive(self, lease: int, interval_s: float) -> None:
-        stream = self._channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
+        stream = self._channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive", _as_is, _as_is)()
         try:
             while True:
                 await asyncio.sleep(interval_s)
@@ -43,7 +43,11 @@ class EtcdLocks:
             stream.cancel()
 
     async def _call(self, method: str, message: bytes) -> None:
-        await self._channel.unary_unary(f"/{method}")(message)
+        await self._channel.unary_unary(f"/{method}", _as_is, _as_is)(message)
+
+
+def _as_is(message: bytes) -> bytes:
+    return message
 
 
 def _encode(*fields: int | bytes) -> bytes:

@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -86,9 +85,8 @@ def lock(
             # Exiting with an exception lets the lock clean up.
             _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(_EXIT_SIGNAL_BASE + signum)),
             connection.open() as client,
-            ExitStack() as stack,
+            _announce_wait(client.lock(name, ttl_s=ttl, timeout_s=timeout, owner=owner)) as acquired_lock,
         ):
-            acquired_lock = _acquire(stack, partial(client.lock, name, ttl_s=ttl, owner=owner), timeout)
             code = _run(command, acquired_lock, ttl / 10 if kill_after is None else kill_after)
     except (LockLostError, LockTimeoutError) as error:
         print_message(str(error))
@@ -97,16 +95,12 @@ def lock(
     raise typer.Exit(code)
 
 
-def _acquire(stack: ExitStack, build_lock: Callable[..., Lock], timeout_s: float | None) -> Lock:
-    """Take a lock. If that means waiting, first say for whom."""
-    try:
-        return stack.enter_context(build_lock(timeout_s=0))
-    except LockTimeoutError as error:
-        if timeout_s == 0:
-            raise
-        if error.holder:
-            print_message(f"waiting for the lock, because {error.holder!r} holds it")
-    return stack.enter_context(build_lock(timeout_s=timeout_s))
+def _announce_wait(lock: Lock) -> Lock:
+    def announce(holder: str) -> None:
+        print_message(f"waiting for the lock, because {holder!r} holds it")
+
+    lock._state.on_wait = announce  # noqa: SLF001 - a program has `LockTimeoutError.holder` instead
+    return lock
 
 
 def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:

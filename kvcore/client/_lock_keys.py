@@ -13,6 +13,7 @@ keys, and recognises its own by the expiry that they share with the lock's key.
 """
 
 import logging
+import re
 from collections.abc import Callable, Sequence
 from threading import RLock
 from typing import Any, Final
@@ -20,7 +21,7 @@ from typing import Any, Final
 from kvcore.client._arguments import encode_body, to_key
 from kvcore.client._batch_operations import Check, Delete, Expire, Get, Operation, Put
 from kvcore.client._retry import Steps
-from kvcore.errors import ConditionFailedError, RequestError, ValueGoneError
+from kvcore.errors import ConditionFailedError, RequestError, ResponseTooLargeError, ValueGoneError
 
 _MAX_KEYS: Final = 499
 """A transaction has at most 1,000 operations, and the one that acquires a lock needs two for each key."""
@@ -43,7 +44,10 @@ def build_put(lock_name: str, key: str, value: Any, ttl_s: int, *, key_count: in
         raise RequestError(f"the lock {lock_name!r} cannot carry its own key, whose value names the holder")
     if key_count > _MAX_KEYS:
         raise RequestError(f"a lock can carry at most {_MAX_KEYS} keys: put several values into one key")
-    return Put(key, *encode_body(value, None), ttl_s=ttl_s)
+    try:
+        return Put(key, *encode_body(value, None), ttl_s=ttl_s)
+    except RequestError as error:
+        raise error.with_message(f"the key {key!r}: {error}") from None
 
 
 class LockKeys:
@@ -59,6 +63,10 @@ class LockKeys:
         self._first_puts = [Put(name, holder, ttl_s=ttl_s, if_absent=True), *puts]
         self._versions: _Versions = frozendict({put.key: _UNKNOWN for put in self._first_puts})
         self._mutex = RLock()
+
+    def list_carried(self) -> frozenset[str]:
+        """Return the keys besides the lock's own."""
+        return frozenset(key for key, version in self._versions.items() if version and key != self._name)
 
     def create(self, transact: Transact) -> Steps[str]:
         """Write the keys if the lock is free, and return the fencing token."""
@@ -110,7 +118,13 @@ class LockKeys:
 
             operations = [build(key, known[key]) for key in known if known[key] and not (put and key == put.key)]
             try:
-                written = yield from _write(transact, [self.check, *operations, *((put, Get(put.key)) if put else ())])
+                try:
+                    written = yield from _write(
+                        transact, [self.check, *operations, *((put, Get(put.key)) if put else ())]
+                    )
+                except ResponseTooLargeError:  # a store can refuse the values of others before it tests their versions
+                    yield from transact([self.check, *(Check(key, if_match=known[key]) for key in known if known[key])])
+                    raise
             except ConditionFailedError as error:
                 self._learn(known, (yield from self._find_versions(transact, known, error)))
             else:
@@ -129,7 +143,16 @@ class LockKeys:
 
     def _read(self, transact: Transact, known: _Versions) -> Steps[_Versions]:
         """Return the versions of the holder's keys, after a request whose result is not known."""
-        _, *values = yield from transact([self.check, *map(Get, known)])
+        try:
+            _, *values = yield from transact([self.check, *map(Get, known)])
+        except ResponseTooLargeError:  # others have written large values, so read two halves, each with the lock's key
+            own, *others = known.items()
+            if len(others) < 2:
+                raise
+            first = yield from self._read(transact, frozendict([own, *others[::2]]))
+            second = yield from self._read(transact, frozendict([own, *others[1::2]]))
+            return first | second | {self._name: first[self._name]}  # if the lock has moved on meanwhile, read again
+
         return frozendict(
             (key, value.version)
             for key, value in zip(known, values, strict=True)
@@ -153,6 +176,11 @@ def _write(transact: Transact, operations: Sequence[Operation]) -> Steps[_Versio
         results: Sequence[Any] = yield from transact(operations)
     except ValueGoneError as error:  # an earlier attempt has succeeded, and its results still have their versions
         results = error.results
+    except RequestError as error:  # the caller knows the keys, but not the numbers of these operations
+        message = re.sub(
+            r"^operation (\d+)", lambda match: f"the key {operations[int(match[1])].key[:200]!r}", str(error)
+        )
+        raise error.with_message(message) from None
 
     pairs = zip(operations, results, strict=True)
     return frozendict((each.key, result.version) for each, result in pairs if not isinstance(each, Check | Get))

@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from threading import Semaphore
 from typing import Any, Final
@@ -52,6 +53,19 @@ _MAX_HOLDER_BYTES: Final = 1000
 _KEY_CHANGED: Final = "its key has expired, or was changed"
 
 
+@dataclass
+class _Transactions:
+    """Runs transactions. `sent_at` is when the last one began, which is the one that has started a TTL."""
+
+    run: Transact
+    clock: Callable[[], float]
+    sent_at: float = -math.inf
+
+    def __call__(self, operations: Sequence[Operation]) -> Steps[list[Any]]:
+        self.sent_at = self.clock()
+        return self.run(operations)
+
+
 class LockState:
     """The state of one lock, from waiting to release. `watch_permits` limits how many locks wait on the change feed."""
 
@@ -78,6 +92,7 @@ class LockState:
         self.holder = ""
         self.fencing_token = ""
         self.loss_reason = ""
+        self.on_wait: Callable[[str], object] | None = None  # gets the first holder for which this lock waits
 
         self._ttl_s = ttl_s
         self._owner = to_optional_str("owner", owner)
@@ -100,6 +115,10 @@ class LockState:
     def check(self) -> Check:
         """Return the condition that this holder has the lock."""
         return self._keys.check
+
+    def list_keys(self) -> frozenset[str]:
+        """Return the keys that the lock carries, as far as the holder knows."""
+        return self._keys.list_carried()
 
     # --- acquiring ----------------------------------------------------------------------------------------------------
 
@@ -134,10 +153,9 @@ class LockState:
 
     def _read_holder(self) -> Steps[str | None]:
         """Return who holds the lock now. Return None if it is free, the node fails, or its key has other data."""
-        with suppress(KvcoreError, DecodeError):
+        with suppress(KvcoreError):
             [value] = yield from self._build_operations(_HOLDER_TIMEOUT_S, tries=1).transaction([Get(self.name)])
-            if isinstance(value, Value) and value.expires_at and len(value.data) <= _MAX_HOLDER_BYTES:
-                return value.json(type=str)
+            return _parse_holder(value)
         return None
 
     def _try_acquire(self, deadline_at: float) -> Steps[bool]:
@@ -174,9 +192,8 @@ class LockState:
 
     def _renew_late_lock(self) -> Steps[bool]:
         """Renew a lock that took long to acquire. Return True if this holder has the lock, with time left."""
-        sent_at = self._clock()
         try:
-            yield from self._send_renewal(self._ttl_s / 3)
+            sent_at = yield from self._send_renewal(self._ttl_s / 3)
         except ConditionFailedError:
             return False
         except UnavailableError:
@@ -187,7 +204,7 @@ class LockState:
         return bool(self.remaining_s())
 
     def _create(self, deadline_at: float) -> Steps[None]:
-        transact = self._transact_within(self._call_timeout_s(deadline_at), idempotency_key=self._idempotency_key)
+        transact = self._transact_until(deadline_at, idempotency_key=self._idempotency_key)
         self.fencing_token = yield from self._keys.create(transact)
 
     def _wait_until_free(self, deadline_at: float) -> Steps[bool]:
@@ -201,6 +218,9 @@ class LockState:
                 return True
             if value.expires_at is None:
                 self._warn_of_lasting_key()
+            if self.on_wait and (holder := _parse_holder(value)):
+                self.on_wait(holder)
+                self.on_wait = None
 
             # Read the key again when it expires. Without the feed, read it after a pause that grows.
             poll_delay_s = backoff_s(self._retries, polls + 1, retry_after_s=0)
@@ -308,7 +328,7 @@ class LockState:
         remaining_s = self.remaining_s()
         timeout_s = min(max(min(self._ttl_s / 5, remaining_s / 2), 1.0), remaining_s)
         try:
-            yield from self._send_renewal(timeout_s)
+            renewed_at = yield from self._send_renewal(timeout_s)
         except UnavailableError:
             # The lock is not lost yet, so try again soon.
             self._renew_at = sent_at + min(self._ttl_s * _RETRY_AFTER, self._retries.max_delay_s)
@@ -318,25 +338,28 @@ class LockState:
             self.lose(f"its renewal was refused: {error}")
         else:
             if self.is_active():
-                self._count_ttl_from(sent_at)
+                self._count_ttl_from(renewed_at)
 
-    def _send_renewal(self, timeout_s: float) -> Steps[None]:
+    def _send_renewal(self, timeout_s: float) -> Steps[float]:
+        """Renew the keys, and return when that was sent. After a lost response, this takes up to three requests."""
         # A renewal is never sent again, so the store need not remember it.
-        return self._keys.renew(self._transact_within(timeout_s, tries=1, idempotency_key=False))
+        transact = self._transact_until(self._lost_at, attempt_s=max(timeout_s, 0.001), idempotency_key=False)
+        yield from self._keys.renew(transact)
+        return transact.sent_at
 
     def put(self, key: str, value: Any) -> Steps[None]:
         """Write a key that the lock carries, which renews the lock too. Only one call may run at a time."""
         if not self.is_active():
             raise self.build_loss_error()
 
-        sent_at = self._clock()
+        transact = self._transact_until(self._lost_at)
         try:
-            yield from self._keys.put(self._transact_within(self._call_timeout_s(self._lost_at)), key, value)
+            yield from self._keys.put(transact, key, value)
         except ConditionFailedError:
             self.lose(_KEY_CHANGED)
             raise self.build_loss_error() from None
         if self.is_active():
-            self._count_ttl_from(sent_at)
+            self._count_ttl_from(transact.sent_at)
 
     def _count_ttl_from(self, sent_at: float) -> None:
         """Count the TTL from when the request was sent, because the node cannot have started the TTL any earlier."""
@@ -366,7 +389,7 @@ class LockState:
                 yield from self._create(self._clock())
 
         try:
-            yield from self._keys.delete(self._transact_within(self._call_timeout_s(self._lost_at)))
+            yield from self._keys.delete(self._transact_until(self._lost_at))
         except KvcoreError as error:
             # A failed check after the block shows that the holder has lost the lock without noticing.
             if isinstance(error, ConditionFailedError) and self.has_block_ended:
@@ -383,23 +406,31 @@ class LockState:
     def _call_timeout_s(self, deadline_at: float) -> float:
         return max(self._time_left_s(deadline_at), _MIN_CALL_TIMEOUT_S)
 
-    def _transact_within(
-        self, timeout_s: float, *, tries: int | None = None, idempotency_key: str | bool = True
-    ) -> Transact:
-        """Return a function that runs transactions, which together may take `timeout_s`."""
-        deadline_at = self._clock() + min(timeout_s, self._retries.deadline_s)
+    def _transact_until(
+        self, deadline_at: float, *, attempt_s: float | None = None, idempotency_key: str | bool = True
+    ) -> _Transactions:
+        """Return what runs the transactions of one step. With `attempt_s`, each gets one attempt of at most that."""
+        end_at = self._clock() + min(self._call_timeout_s(deadline_at), self._retries.deadline_s)
 
-        def transact(operations: Sequence[Operation]) -> Steps[list[Any]]:
-            limited = self._build_operations(self._time_left_s(deadline_at), tries=tries)
+        def run(operations: Sequence[Operation]) -> Steps[list[Any]]:
+            timeout_s = min(self._time_left_s(end_at), attempt_s or math.inf)
+            limited = self._build_operations(timeout_s, tries=1 if attempt_s else None)
             return limited.transaction(operations, idempotency_key=idempotency_key)
 
-        return transact
+        return _Transactions(run, self._clock)
 
     def _build_operations(self, timeout_s: float, *, tries: int | None) -> Operations:
         deadline_s = min(max(timeout_s, 0.001), self._retries.deadline_s)
         retries = replace(self._retries, deadline_s=deadline_s, tries=tries or self._retries.tries)
         # The requests of a holder are urgent, so that a busy client does not make it lose the lock.
         return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.fencing_token)), self._tracker)
+
+
+def _parse_holder(value: object) -> str | None:
+    with suppress(DecodeError):
+        if isinstance(value, Value) and value.expires_at and len(value.data) <= _MAX_HOLDER_BYTES:
+            return value.json(type=str)
+    return None
 
 
 def _seconds_until(expires_at: datetime | None) -> float:

@@ -31,6 +31,11 @@ class _BaseLock[Event: (threading.Event, asyncio.Event)]:
         """The value of the lock's key: the host and the process id, or else the `owner`, and then a unique id."""
         return self._state.holder
 
+    @property
+    def carried_keys(self) -> frozenset[str]:
+        """The keys that the lock carries. One that somebody else has written leaves this at the next renewal."""
+        return self._state.list_keys()
+
     def check(self) -> Check:
         """Return an operation that lets a transaction commit only while this holder has the lock."""
         return self._state.check()

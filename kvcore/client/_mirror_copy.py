@@ -107,6 +107,7 @@ class MirrorCopy:
         if self._is_reloading:
             staged = dict.fromkeys(key for key in self._records if key not in staged) | staged
             self._is_reloading = False
+            self._expiries.clear()
         self._stage_expiries(staged, moment)
 
         differences: list[Difference] = []

@@ -179,6 +179,9 @@ class Follower:
         may_start_again = True
         self.raise_error()
         while self._confirmed.number < called.number:
+            if self._options.clock() - called.at > self._options.retries.deadline_s:  # each round has its own deadline
+                message = f"the mirror of {self._options.prefix!r} has not caught up with the changes in time"
+                raise UnavailableError(message, outcome="not-applied")
             try:
                 yield from self._run_round(self._options.retrier, wait_s=0)
             except CursorExpiredError:
@@ -262,9 +265,15 @@ class Follower:
         with self._lock:
             if place is not self._place:
                 raise _OvertakenError
-            yield
+            try:
+                yield
+            except ResponseTooLargeError:
+                raise
+            except BaseException as error:  # such as Ctrl-C during `refresh`, which leaves the change half done
+                self._reload(error)
+                raise
 
-    def _reload(self, error: KvcoreError) -> None:
+    def _reload(self, error: BaseException) -> None:
         self._place = _Place(BEGINNING)
         self.copy.reload()
         if isinstance(error, ResponseTooLargeError):

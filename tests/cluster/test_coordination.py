@@ -157,6 +157,9 @@ def test_the_recipes_outlast_kills(service, application, tmp_path, language):
                     node.start()
                 wait_until_settled()
 
+        client.delete_many([f"leaders/{name}/address", f"services/{name}/{next(iter(processes))}"])
+        wait_until_settled()
+
         assert [process.poll() for process in processes.values()] == [None] * 3
         for process in processes.values():
             process.kill()

@@ -11,6 +11,7 @@ export interface FailedCondition {
   version: string | null;
 }
 
+export const TOO_LARGE = "/problems/response-too-large";
 const MAX_SHOWN_KEY = 200;
 
 interface Details {

@@ -84,11 +84,16 @@ export class LockState implements Lock {
     return this.#isActive() ? getMsUntil(this.#lostAt) : 0;
   }
 
+  get carriedKeys(): ReadonlySet<string> {
+    return this.#keys.listCarried();
+  }
+
   check(): Check {
     return this.#keys.check();
   }
 
-  async put(key: string, value: unknown): Promise<void> {
+  async put(key: string, value: unknown, options?: never): Promise<void> {
+    if (options !== undefined) throw new TypeError("the put of a lock has no options: its keys get the lock's TTL");
     const put = buildPut(this.#name, key, value, this.#ttlSeconds);
     const result = this.#puts.then(() => this.#put(put));
     this.#puts = result.catch(() => {});
@@ -305,13 +310,12 @@ export class LockState implements Lock {
     }
   }
 
-  /** Try once to renew the key. Return when the request was sent. */
-  async #renew(deadlineMs: number, signal: AbortSignal | undefined): Promise<number> {
-    const sentAt = performance.now();
-    const retries = { ...this.#transport.retries, tries: 1, deadlineMs };
+  /** Try once to renew the keys, and return when that was sent. After a lost response, this takes up to three requests. */
+  async #renew(attemptMs: number, signal: AbortSignal | undefined): Promise<number> {
     // A renewal is never sent again, so the store need not remember it.
-    await this.#keys.renew(this.#transactWithin(retries, signal, { idempotencyKey: false }));
-    return sentAt;
+    const transact = this.#transactWithin(this.#limitTo(this.#lostAt), signal, { attemptMs, idempotencyKey: false });
+    await this.#keys.renew(transact);
+    return transact.sentAt;
   }
 
   /** Write a key that the lock carries, which renews the lock too. */
@@ -320,15 +324,15 @@ export class LockState implements Lock {
       throw this.#lost.signal.reason ?? new TypeError("put works only until the work of the lock has ended");
     }
 
-    const sentAt = performance.now();
+    const transact = this.#transactWithin(this.#limitTo(this.#lostAt), undefined);
     try {
-      await this.#keys.put(this.#transactWithin(this.#limitTo(this.#lostAt), undefined), put);
+      await this.#keys.put(transact, put);
     } catch (error) {
       if (!(error instanceof ConditionFailedError)) throw error;
       if (this.#isActive()) this.#lose(KEY_CHANGED);
       throw this.#lost.signal.reason ?? new LockLostError(`the lock "${this.#name}" was released`);
     }
-    if (this.#isActive()) this.#extend(sentAt);
+    if (this.#isActive()) this.#extend(transact.sentAt);
   }
 
   /** Count the TTL from before the request. The node cannot have started it earlier. */
@@ -365,19 +369,27 @@ export class LockState implements Lock {
     return { ...retries, deadlineMs: Math.min(Math.max(getMsUntil(deadline), MIN_CALL_MS), retries.deadlineMs) };
   }
 
-  /** Return a function that runs transactions, which together may take the `deadlineMs` of `retries`. */
-  #transactWithin(retries: Retries, signal: AbortSignal | undefined, options: Idempotent = {}): Transact {
+  /**
+   * Return a function that runs transactions, which together may take the `deadlineMs` of `retries`. With `attemptMs`,
+   * each gets one attempt of at most that. `sentAt` is when the last one began, which is the one that has started a TTL.
+   */
+  #transactWithin(retries: Retries, signal: AbortSignal | undefined, options: Idempotent & { attemptMs?: number } = {}) {
     const deadline = performance.now() + retries.deadlineMs;
-    return (operations) => {
+    const transact = (operations: Parameters<Transact>[0]) => {
+      transact.sentAt = performance.now();
       const call = buildTransactionCall(operations);
       const writes = operations.some(isWrite);
       const idempotencyKey = resolveIdempotencyKey(options, writes);
       const headers = { ...call.headers, "Idempotency-Key": idempotencyKey };
       const effect = writes ? getWriteEffect(true, idempotencyKey) : "read";
-      const limits = { ...retries, deadlineMs: Math.max(getMsUntil(deadline), 1) };
+      const { attemptMs = Infinity } = options;
+      const deadlineMs = Math.max(Math.min(getMsUntil(deadline), attemptMs), 1);
+      const limits = { ...retries, deadlineMs, tries: attemptMs === Infinity ? retries.tries : 1 };
       // A holder must not lose its lock because its own client is busy.
       return this.#transport.run({ ...call, headers, isUrgent: Boolean(this.fencingToken) }, effect, signal, limits);
     };
+    transact.sentAt = -Infinity;
+    return transact;
   }
 }
 

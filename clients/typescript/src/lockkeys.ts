@@ -3,7 +3,7 @@
  * Python client explains why each one expects the versions from the last one.
  */
 
-import { ConditionFailedError, RequestError, ValueGoneError } from "./errors.js";
+import { ConditionFailedError, RequestError, TOO_LARGE, ValueGoneError } from "./errors.js";
 import { checkText } from "./json.js";
 import { encodeValue, isWrite, JSON_TYPE } from "./requests.js";
 import type { Check, Operation, Result } from "./types.js";
@@ -53,6 +53,11 @@ export class LockKeys {
     return { op: "check", key: this.#name, value: this.#holder };
   }
 
+  /** Return the keys besides the lock's own. */
+  listCarried(): Set<string> {
+    return new Set([...this.#versions].filter(([key, version]) => version && key !== this.#name).map(([key]) => key));
+  }
+
   /** Write the keys if the lock is free, and return the fencing token. */
   async create(transact: Transact): Promise<string> {
     // A renewal reads the values. With these reads, a token or a size that does not allow that fails now.
@@ -97,7 +102,13 @@ export class LockKeys {
       const others = [...known].filter(([key, version]) => version !== UNKNOWN && key !== put?.key);
       const operations = [this.check(), ...others.map((entry) => build(...entry)), ...(put ? [put, buildGet(put.key)] : [])];
       try {
-        return this.#learn(known, await write(transact, operations));
+        const written = await write(transact, operations).catch(async (error: unknown) => {
+          // A store can refuse the values of others before it tests their versions.
+          const checks = [...known].flatMap(([key, ifMatch]): Check[] => (ifMatch ? [{ op: "check", key, ifMatch }] : []));
+          if (isTooLarge(error)) await transact([this.check(), ...checks]);
+          throw error;
+        });
+        return this.#learn(known, written);
       } catch (error) {
         if (!(error instanceof ConditionFailedError) || !error.operations[0]?.index) throw error;
         this.#learn(known, await this.#findVersions(transact, known, error));
@@ -116,7 +127,18 @@ export class LockKeys {
   /** Return the versions of the holder's keys, after a request whose result is not known. */
   async #read(transact: Transact, known: Versions): Promise<Versions> {
     const keys = [...known.keys()];
-    const [, ...values] = (await transact([this.check(), ...keys.map(buildGet)])) as (Value | undefined)[];
+    let values;
+    try {
+      values = (await transact([this.check(), ...keys.map(buildGet)])).slice(1) as (Value | undefined)[];
+    } catch (error) {
+      if (!isTooLarge(error) || known.size < 3) throw error;
+      // Others have written large values, so read two halves, each with the lock's key.
+      const getHalf = (rest: number) => new Map([...known].filter((_, index) => !index || index % 2 === rest));
+      const first = await this.#read(transact, getHalf(0));
+      const second = await this.#read(transact, getHalf(1));
+      return new Map([...first, ...second]).set(this.#name, first.get(this.#name)!); // if the lock has moved on, read again
+    }
+
     const versions = new Map<string, string>();
     for (const [index, key] of keys.entries()) {
       const value = values[index];
@@ -144,13 +166,20 @@ async function write(transact: Transact, operations: readonly (Operation | Check
   const results = await transact(operations).catch((error: unknown) => {
     // An earlier attempt has succeeded, and its results still have their versions.
     if (error instanceof ValueGoneError) return error.results as Result[];
-    throw error;
+    if (!(error instanceof RequestError)) throw error;
+    // The caller knows the keys, but not the numbers of these operations.
+    const name = (_: string, index: string) => `the key ${JSON.stringify(operations[Number(index)]!.key.slice(0, 200))}`;
+    throw new RequestError(error.message.replace(/^operation (\d+)/, name), { ...error });
   });
   return new Map(operations.flatMap((each, index) => (isWrite(each) ? [[each.key, results[index]!.version]] : [])));
 }
 
 function checkCount(count: number): void {
   if (count > MAX_KEYS) throw new TypeError(`a lock can carry at most ${MAX_KEYS} keys: put several values into one key`);
+}
+
+function isTooLarge(error: unknown): boolean {
+  return error instanceof RequestError && error.type === TOO_LARGE;
 }
 
 function buildGet(key: string): Operation {

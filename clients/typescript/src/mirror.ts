@@ -6,9 +6,9 @@
  */
 
 import { Batch } from "./batch.js";
-import { CursorExpiredError, KvcoreError, UnavailableError } from "./errors.js";
+import { CursorExpiredError, KvcoreError, TOO_LARGE, UnavailableError } from "./errors.js";
 import { checkText } from "./json.js";
-import { type Difference, haveSameContent, MirrorCopy, TOO_LARGE } from "./mirrorcopy.js";
+import { type Difference, haveSameContent, MirrorCopy } from "./mirrorcopy.js";
 import { checkOptions } from "./requests.js";
 import { getDelayMs, resolveRetries } from "./retry.js";
 import { catchUp, checkFunction } from "./snapshot.js";
@@ -126,6 +126,10 @@ export class LiveMirror<T> implements Mirror<T> {
     for (let mayStartAgain = true; this.#confirmed.number < called.number;) {
       signal.throwIfAborted();
       if (this.#error) throw this.#error;
+      if (performance.now() - called.at > this.#transport.retries.deadlineMs) {
+        const message = `the mirror of ${JSON.stringify(this.#prefix)} has not caught up with the changes in time`;
+        throw new UnavailableError(message, { outcome: "not-applied" });
+      }
       try {
         await this.#runRound(0, undefined, signal);
       } catch (error) {

@@ -3,14 +3,13 @@
  * that readers never see a part of a transaction.
  */
 
-import { RequestError } from "./errors.js";
+import { RequestError, TOO_LARGE } from "./errors.js";
 import { buildUnreadableError, decode, hasExpired } from "./snapshot.js";
 import type { Change, ChangePage, ListedKey, Typed } from "./types.js";
 import type { Value } from "./value.js";
 
 /** The memory that a key needs without its name and value. */
 const OVERHEAD_BYTES = 400;
-export const TOO_LARGE = "/problems/response-too-large";
 
 /** A key's value, and either the `item` that readers get, or the `error` that they get instead. */
 export interface Entry<T> {

@@ -165,6 +165,8 @@ export interface Lock {
   readonly holder: string;
   /** The time until `lost` aborts if no renewal succeeds. It is 0 if the lock is not held. */
   readonly remainingMs: number;
+  /** The keys that the lock carries. One that somebody else has written leaves this at the next renewal. */
+  readonly carriedKeys: ReadonlySet<string>;
   /** Return an operation that lets a transaction commit only while this holder has the lock. */
   check(): Check;
   /**

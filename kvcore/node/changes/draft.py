@@ -36,7 +36,8 @@ class ChangeEvent(msgspec.Struct, frozen=True):
 class PageRequest(NamedTuple):
     """Asks for up to `limit` changes after a position, of keys that have one of the prefixes.
 
-    `renewed_until_ms`: a key that expires by this time has no renewal in the queue. None: no later key has one either.
+    `renewed_until_ms`: a key that expires by this time has no renewal in the queue. It is None if later keys need no
+    check, because no write can be queued, or no watcher uses the time of the page.
     """
 
     after: Position

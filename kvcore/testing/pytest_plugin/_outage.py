@@ -9,31 +9,46 @@ import asyncio
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any
 
 from kvcore.client import AsyncClient, AsyncLock, AsyncMirror, Client, Lock, Mirror
+from kvcore.client._clients import _to_seconds
 from kvcore.client._retry import Steps
 from kvcore.errors import KvcoreError
 from kvcore.testing.pytest_plugin._server import BYPASS_HEADER, BackgroundServer
 
 
 @contextmanager
-def imitate_outage(server: BackgroundServer, url: str, elapsed_s: float) -> Iterator[None]:
+def imitate_outage(server: BackgroundServer, url: str, elapsed_s: float | timedelta) -> Iterator[None]:
     """See the fixture `kvcore_outage`."""
-    with server.interrupt():
-        for client, each in _find_users(url):
-            if isinstance(each, Lock | AsyncLock):
-                _age_lock(client, each, elapsed_s)
-            elif isinstance(each, Mirror | AsyncMirror):
-                each._follower.age_by(elapsed_s)
-                each._check_again_at = 0.0
-            elif client._owns_connections and client._near_cache:
-                client._near_cache._memory.get().age_by(elapsed_s)
-        yield
+    elapsed_s = _to_seconds("elapsed_s", elapsed_s)
+    _bring_up_to_date(url)  # otherwise a mirror could lack the write just before the block, or not
+    try:
+        with server.interrupt():
+            for client, each in _find_users(url):
+                _age(client, each, elapsed_s)
+            yield
+    finally:
+        _bring_up_to_date(url)
 
+
+def _age(client: Client | AsyncClient, each: object, elapsed_s: float) -> None:
+    if isinstance(each, Lock | AsyncLock):
+        _age_lock(client, each, elapsed_s)
+    elif isinstance(each, Mirror | AsyncMirror):
+        each._follower.age_by(elapsed_s)
+        each._check_again_at = 0.0
+    elif client._owns_connections and client._near_cache:
+        client._near_cache._memory.get().age_by(elapsed_s)
+
+
+def _bring_up_to_date(url: str) -> None:
     for client, each in _find_users(url):
         client._breakers.close()
-        if isinstance(each, Mirror | AsyncMirror) and each._is_open and not each._follower.error:
+        if isinstance(each, Lock | AsyncLock) and each.remaining_s():
+            _run(client, each._state.renew())
+        elif isinstance(each, Mirror | AsyncMirror) and each._is_open and not each._follower.error:
             with suppress(KvcoreError):  # its reads report that
                 _run(client, each._follower.refresh())
 
@@ -51,10 +66,12 @@ def _find_users(url: str) -> Iterator[tuple[Client | AsyncClient, object]]:
 
 
 def _age_lock(client: Client | AsyncClient, lock: Lock | AsyncLock, elapsed_s: float) -> None:
-    if not 0 < lock.remaining_s() <= elapsed_s:
+    if not lock.remaining_s():
+        return
+    lock._state._lost_at -= elapsed_s
+    if lock._state.is_active():
         return
 
-    lock._state.lose("it was not renewed in time")
     _run(client, lock._state.release())  # in place of its expiry
 
     if isinstance(lock, AsyncLock) and (loop := lock._tasks[0].get_loop()) is not asyncio._get_running_loop():

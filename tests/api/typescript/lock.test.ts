@@ -204,6 +204,7 @@ test("its keys come, stay and go with it, unless somebody else writes them", asy
     await client.delete(`${prefix}deleted`);
     await sleep(4000); // longer than the TTL
     expect(await readAll(prefix)).toEqual({ kept: { by: "holder" }, changed: "other", load: 3 });
+    expect(lock.carriedKeys).toEqual(new Set([`${prefix}kept`, `${prefix}load`]));
     return lock;
   };
   const lock = await client.lock(newKey(), work, { ttlSeconds: 3, keys });
@@ -230,6 +231,22 @@ test.each(["lost", "late"])("a put whose request or response is %s leaves no key
   expect(await readAll(prefix)).toEqual({});
 });
 
+test.each([pass, lose])("large values of others cost no lock (%#)", async (fault) => {
+  const warn = vi.spyOn(console, "warn").mockImplementation(() => {});
+  const prefix = newKey();
+  const names = Array.from({ length: 10 }, (_, number) => prefix + number);
+  const proxy = await startProxy([pass, fault], { retries: { tries: 1 } });
+  const work = async (lock: Lock) => {
+    await lock.put(names[0]!, 2).catch(() => {});
+    await client.putMany(names.slice(1).map((name) => [name, "x".repeat(1_000_000)] as const), STORED);
+    await lock.put(names[0]!, 3);
+    expect([...lock.carriedKeys]).toEqual([names[0]]);
+  };
+  await proxy.client.lock(newKey(), work, { ttlSeconds: 600, keys: new Map(names.map((name) => [name, 1])) });
+  expect((await client.deletePrefix(prefix, { undo: false })).deleted).toBe(9);
+  warn.mockRestore();
+});
+
 test("a deposed holder leaves the keys of its successor", async () => {
   const prefix = newKey();
   const [name, keys] = [newKey(), { [`${prefix}leader`]: "same" }];
@@ -254,7 +271,8 @@ test("refused keys leave nothing, and cost no lock", async () => {
   expect(await readAll(prefix)).toEqual({});
 
   await client.lock(name, async (lock) => {
-    await expect(lock.put(`${prefix}a`, large)).rejects.toMatchObject({ status: 413 });
+    const message = expect.stringContaining(`the key "${prefix}a": `);
+    await expect(lock.put(`${prefix}a`, large)).rejects.toMatchObject({ status: 413, message });
     await expect(lock.put(name, 1)).rejects.toThrow(/its own key/);
     await lock.put(`${prefix}b`, 1);
     expect(Object.keys(await readAll(prefix))).toEqual(["b", "lock"]);

@@ -111,11 +111,11 @@ async def test_a_deposed_holder_leaves_the_keys_of_its_successor(client):
     ("keys", "error", "message"),
     [
         (dict.fromkeys(map(str, range(500)), 1), RequestError, "at most 499 keys"),
-        ({"large": b"1" * 100_001}, ValueTooLargeError, "100000"),
+        ({"large": b"1" * 100_001}, ValueTooLargeError, "the key 'large': .*100000"),
         (dict.fromkeys("abc", b"1" * 90_000), ResponseTooLargeError, "200000 bytes"),
         ({"lock": 1}, RequestError, "its own key"),
         ({"\0": 1}, InvalidKeyError, "NUL"),
-        ({"set": {1}}, RequestError, "JSON"),
+        ({"set": {1}}, RequestError, "the key 'set': .*JSON"),
     ],
 )
 async def test_refused_keys_leave_nothing_and_cost_no_lock(client, keys, error, message):
@@ -131,6 +131,43 @@ async def test_refused_keys_leave_nothing_and_cost_no_lock(client, keys, error, 
         await asyncio.sleep(31)
         assert set(await client.snapshot()) == {"lock", *dict(fitting)}
     assert await client.snapshot() == {}
+
+
+@pytest.mark.parametrize("loses_response", [False, True])
+async def test_large_values_of_others_cost_no_lock(node, client, loses_response):
+    """Together, they are more than a transaction may read."""
+    faults = []
+
+    async def link(send, request):
+        response = await send(request)
+        if faults:
+            await client.put_many(dict.fromkeys("abcde", b"1" * 90_000))
+            if faults.pop():
+                raise httpx.ReadError("lost")
+        return response
+
+    async with node.connect(link) as holder, holder.lock("lock", keys=dict.fromkeys("abcdef", 1)) as lock:
+        faults.append(loses_response)
+        await asyncio.sleep(60)
+        assert lock.carried_keys == {"f"}
+    assert list(await client.snapshot()) == [*"abcde"]
+
+
+@pytest.mark.parametrize("keys", [{}, {"key": 1}])
+async def test_one_late_response_on_a_slow_link_costs_no_lock(node, keys):
+    """The next renewal takes several requests, and each gets the time of an attempt."""
+    delays_s = iter([0.6, 0.6, 1.2])
+
+    async def link(send, request):
+        response, delay_s = await send(request), next(delays_s, 0.6)
+        await asyncio.sleep(min(delay_s, timeout_s := request.extensions["timeout"]["read"]))
+        if delay_s > timeout_s:
+            raise httpx.ReadTimeout("late")
+        return response
+
+    async with node.connect(link) as client, client.lock("lock", ttl_s=5, keys=keys) as lock:
+        await asyncio.sleep(20)
+        assert not lock.lost.is_set()
 
 
 class Process:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import httpx
 import msgspec
 import pytest
 
@@ -384,6 +385,38 @@ async def test_refresh_raises_if_it_cannot_keep_its_promise(node, client):
     mirror.close()
     with pytest.raises(RuntimeError, match="closed"):
         await mirror.refresh()
+
+
+async def test_refresh_ends_if_the_mirror_cannot_catch_up(node):
+    """The rounds in the background keep overtaking it."""
+    chance, has_more = random.Random(1), False
+
+    async def link(send, request):
+        page = (await send(request)).json()
+        await node.write({"key": chance.randint(1, 9)})
+        return await asyncio.sleep(chance.uniform(0.1, 0.4), httpx.Response(200, json=page | {"more": has_more}))
+
+    async with node.connect(link) as client, client.mirror() as mirror:
+        has_more = True
+        with pytest.raises(UnavailableError, match="not caught up"):
+            await asyncio.wait_for(mirror.refresh(), 70)
+
+
+async def test_an_interrupted_refresh_loses_no_change(node, client, monkeypatch):
+    """A signal handler raises in the middle of the commit."""
+    mirror = await client.mirror(type=int)
+    await asyncio.sleep(0.1)
+    node.delay_s = 0.5  # only for the poll that is on its way
+    await node.write({"a": 1, "b": 2}, ttl_s=600)
+    await asyncio.sleep(0.1)
+    node.delay_s = 0
+
+    with monkeypatch.context() as patch:
+        patch.setattr(mirror._follower.copy, "_put", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await mirror.refresh()
+    await mirror.refresh()
+    assert mirror == {"a": 1, "b": 2}
 
 
 async def test_a_value_appears_once_the_node_can_read_it(node, client):

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 
 import httpx
@@ -43,6 +44,8 @@ class TestWithTokens:
                 async with client.lock("short", keys={"gone": 1}) as lost:
                     with kvcore_outage():
                         assert (lost.lost.is_set(), kept.lost.is_set()) == (True, False)
+                        assert kept.remaining_s() <= 48 - 30
+                    assert kept.remaining_s() > 40
                     assert list(await client.snapshot()) == ["kept", "long"]
 
 
@@ -70,6 +73,17 @@ async def test_copies_serve_values_only_for_their_stale_time(kvcore_url, kvcore_
             assert [copy["flags/a"] for copy in copies] == [1, 1, 1]
             assert patient.with_time_budget(10, has_fallback=True).put("flags/a", 1)
         await async_mirror.__aexit__()
+
+
+def test_a_mirror_has_the_last_write_and_recovers_after_an_error(kvcore_client, kvcore_outage):
+    """The error leaves the block."""
+    with kvcore_client.mirror(type=int) as strict, kvcore_client.mirror(type=int, stale_if_error_s=60) as patient:
+        for number in range(3):
+            kvcore_client.put("a", number)
+            with pytest.raises(UnavailableError), kvcore_outage(timedelta(seconds=10)):  # noqa: PT012 - two reads
+                assert patient["a"] == number
+                strict.copy()
+            assert strict["a"] == number
 
 
 def test_waiting_watchers_notice_it(kvcore_url, kvcore_outage, _kvcore_server):  # noqa: PT019 - its value is used
