@@ -50,7 +50,10 @@ class MirrorItems:
         self._errors: frozendict[str, Exception] = frozendict()
         self._frozen: frozendict[str, Any] | None = None
         self._update: Update | None = None
+        # The lock makes a read five times slower. So reads avoid it if there is neither an update nor an error.
         self._lock = PerProcess(threading.RLock)
+        self._is_plain = True
+        self._count = 0
 
     def apply(self, update: Update) -> None:
         """Show a commit."""
@@ -61,9 +64,9 @@ class MirrorItems:
 
     def find(self, key: str) -> Any:
         """Return the item of a key, or `MISSING`. Raise the error of an invalid value."""
-        if self._is_plain():  # the lock would make the read of a missing key several times slower
+        if self._is_plain:
             item = self._items.get(key, MISSING)
-            if self._is_plain():
+            if self._is_plain:
                 return item
 
         with self._lock.get():
@@ -74,7 +77,7 @@ class MirrorItems:
 
     def has(self, key: Any) -> bool:
         """Return True if a key exists, even with an invalid value."""
-        if self._is_plain() and key not in self._items and self._is_plain():
+        if self._is_plain and key not in self._items and self._is_plain:
             return False
 
         with self._lock.get():
@@ -83,9 +86,10 @@ class MirrorItems:
 
     def count(self) -> int:
         """Return the number of valid items."""
-        with self._lock.get():
-            self._finish_update()
-            return len(self._items)
+        if self._update is not None:
+            with self._lock.get():
+                self._finish_update()
+        return self._count
 
     def get_errors(self) -> frozendict[str, Exception]:
         """Return the keys with invalid values."""
@@ -95,6 +99,9 @@ class MirrorItems:
 
     def freeze(self) -> frozendict[str, Any]:
         """Return all items. They are copied at most once for each commit."""
+        if (frozen := self._frozen) is not None:
+            return frozen
+
         with self._lock.get():
             self._finish_update()
             if self._frozen is None and self._errors:
@@ -104,22 +111,20 @@ class MirrorItems:
                 self._frozen = frozendict(self._items)
             return self._frozen
 
-    def _is_plain(self) -> bool:
-        return self._update is None and not self._errors
-
     def _finish_update(self) -> None:
         """Apply the waiting update. Readers call this too, because a fork or a signal can interrupt `apply`."""
         if (update := self._update) is None:
             return
 
-        self.fast, self._frozen = {}, None
+        self.fast, self._frozen, self._is_plain = {}, None, False
         if update.replaces_all:
             self._items = update.items
         else:
             self._items.update(update.items)
             for key in update.removed_keys:
                 self._items.pop(key, None)
-        self.fast, self._errors, self._update = self._items, update.errors, None
+        self._errors, self._count = update.errors, len(self._items)
+        self.fast, self._is_plain, self._update = self._items, not update.errors, None
 
 
 def _raise_anew(error: Exception) -> NoReturn:

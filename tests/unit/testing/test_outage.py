@@ -108,7 +108,7 @@ def test_the_lock_of_another_thread_s_event_loop_is_woken(kvcore_url, kvcore_out
     async def hold():
         async with AsyncClient(kvcore_url).lock("lock") as lock:
             held.append(lock)
-            await lock.lost.wait()
+            await asyncio.wait_for(lock.lost.wait(), 10)
 
     with ThreadPoolExecutor() as pool:
         holder = pool.submit(asyncio.run, hold())
