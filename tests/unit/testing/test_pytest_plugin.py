@@ -10,11 +10,14 @@ import pytest
 pytestmark = pytest.mark.slow
 
 APPLICATION_TESTS = """
-import asyncio, logging, statistics, sys, time
+import asyncio, itertools, logging, statistics, sys, time
 import pytest
 
 assert not {"httpx", "litestar", "uvicorn", "kvcore.client"} & set(sys.modules)
-cpu_times, urls, streams = [], [], []
+call_counts, urls, streams = [], [], []
+calls = itertools.count()
+sys.monitoring.use_tool_id(4, "calls")
+sys.monitoring.register_callback(4, sys.monitoring.events.PY_START, lambda *_: next(calls))
 
 @pytest.fixture
 def anyio_backend():
@@ -33,13 +36,15 @@ def test_empty(kvcore_client, kvcore_url, number):
     assert list(kvcore_client.keys()) == []
     kvcore_client.put("a", number)
     assert kvcore_client.get("a").json() == number
-    cpu_times.append(time.process_time())
+    sys.monitoring.set_events(4, sys.monitoring.events.PY_START)
+    call_counts.append(next(calls))
     urls.append(kvcore_url)
 
 def test_fast():
-    median_s = statistics.median(end - start for start, end in zip(cpu_times, cpu_times[1:]))
-    print(f"CPU time per test: {median_s * 1000:.1f} ms")
-    assert median_s < 0.05
+    sys.monitoring.set_events(4, 0)
+    median = statistics.median(end - start for start, end in itertools.pairwise(call_counts))
+    print(f"calls of Python functions per test: {median}")
+    assert median < 11_000  # unlike CPU time, this does not depend on the machine
 
 class TestAnotherName:
     @pytest.fixture
