@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.changelog import RecordId, StoreView, read_expiring, read_in_snapshot
+from kvcore.backends.changelog import MAX_EXPIRING_KEYS, RecordId, StoreView, read_expiring, read_in_snapshot
 from kvcore.backends.factory import require
 from kvcore.backends.store import MAX_KEY_BYTES, Store
 from kvcore.model import ZERO, Entry, Mutation, Version, successor, version_at
@@ -259,6 +259,7 @@ class ChangeLogTests(StoreFixtures):
         log = require(store, Capability.CHANGES)
         start_ms = await store.now_ms() + 3_600_000
         keys = [f"{prefix}{number}" for number in range(6)]
+        keys[1] = keys[1].ljust(min(store.limits.max_key_bytes, 3000), "-")  # a store may keep long keys apart
         await write(store, {key: Entry(version(1), b"x", expires_at_ms=start_ms + n) for n, key in enumerate(keys)})
         await write(store, {keys[2]: Entry(version(2), b"x", expires_at_ms=start_ms + 9), keys[3]: Entry(version(2))})
 
@@ -266,6 +267,17 @@ class ChangeLogTests(StoreFixtures):
         if found is None:
             skip_without("`StoreView.expiring`", "the keys that expire")
         assert {key: found[key] for key in keys if key in found} == dict.fromkeys((keys[1], keys[4]), version(1))
+
+    async def test_a_snapshot_lists_all_expiring_keys_or_says_that_it_cannot(
+        self, store: Store, prefix: str, write: Write
+    ) -> None:
+        """A list that was cut off would let a watcher drop a key whose renewal is queued."""
+        log = require(store, Capability.CHANGES)
+        at_ms = await store.now_ms() + 7_200_000
+        keys = [f"{prefix}{number}" for number in range(MAX_EXPIRING_KEYS + 1)]
+        for page in itertools.batched(keys, 500, strict=False):
+            await write(store, dict.fromkeys(page, Entry(version(1), b"x", expires_at_ms=at_ms)))
+        assert await read_in_snapshot(log, lambda view: read_expiring(view, at_ms - 1, at_ms)) is None
 
     async def test_a_snapshot_ends_if_its_reader_raises(self, store: Store, prefix: str, write: Write) -> None:
         """The exception is passed on, and later reads see later writes."""

@@ -146,6 +146,7 @@ async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: py
             await store.scan(replace(key_range, reverse=True), 1)
         for log_call in (store.log_headers, store.log_records, store.trim_log):
             await log_call([RecordId(0, 1)])
+        assert await store.log_snapshot(lambda view: view.expiring(0, 1)) == {}
         await store.purge(version(2**90), 10)  # the fence
         await store.save_report("process", b"report")
         await store.reports()
