@@ -22,12 +22,14 @@ from tests.support.kvctl import kvctl
 
 # The statements that no client can trigger, by what runs them instead.
 SQLITE_NOT_FOR_CLIENTS = {
+    "a write of another client while a node with a queue reads the feed": "expiring",
     "opening the file": "prepare",
     "kvctl sqlite": "census check check_records check_versions new_backup_series salvage_prepare",
     "damage, or a full disk": "reindex shorten_log",
     "the end of the retention": "trim_log",
 }
 PGWIRE_NOT_FOR_CLIENTS = {
+    "a write of another client while a node with a queue reads the feed": "expiring",
     "parts of other statements": "dangers log",
     "connecting": "connection_limit identity layout may_log may_use server_info server_version session system_id timeline",
     "kvctl store": "accept applied_migrations columns own_schemas public_grants record_migration visible",

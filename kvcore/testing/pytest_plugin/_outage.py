@@ -35,7 +35,10 @@ def imitate_outage(server: BackgroundServer, url: str, elapsed_s: float | timede
 
 def _age(client: Client | AsyncClient, each: object, elapsed_s: float) -> None:
     if isinstance(each, Lock | AsyncLock):
-        _age_lock(client, each, elapsed_s)
+        if each.remaining_s():
+            each._state._lost_at -= elapsed_s
+            if not each._state.is_active():
+                _end_lock(client, each)
     elif isinstance(each, Mirror | AsyncMirror):
         each._follower.age_by(elapsed_s)
         each._check_again_at = 0.0
@@ -65,13 +68,7 @@ def _find_users(url: str) -> Iterator[tuple[Client | AsyncClient, object]]:
             yield client, each
 
 
-def _age_lock(client: Client | AsyncClient, lock: Lock | AsyncLock, elapsed_s: float) -> None:
-    if not lock.remaining_s():
-        return
-    lock._state._lost_at -= elapsed_s
-    if lock._state.is_active():
-        return
-
+def _end_lock(client: Client | AsyncClient, lock: Lock | AsyncLock) -> None:
     _run(client, lock._state.release())  # in place of its expiry
 
     if isinstance(lock, AsyncLock) and (loop := lock._tasks[0].get_loop()) is not asyncio._get_running_loop():

@@ -465,7 +465,7 @@ def test_batch_prints_a_result_for_each_line(node: FakeNode) -> None:
     assert output[1]["value"] == [1]
     assert output[4]["detail"] == "queued"
     assert "error" not in output[2]
-    assert output[3]["error"] == "condition-failed!"
+    assert output[3]["error"] == "condition-failed! (key 'd')"
     assert output[3]["version"] == VERSION
 
 

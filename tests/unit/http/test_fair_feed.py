@@ -283,7 +283,7 @@ async def test_the_time_of_a_page_is_before_the_writes_that_may_be_queued(node, 
         await asyncio.sleep(1.5)
 
     cursor = (await client.changes()).cursor
-    monkeypatch.setattr(node.node.service.backlog, "may_exist", True)
+    monkeypatch.setattr(node.node.service.backlog, "may_lag", True)
     monkeypatch.setattr(node.node.service.backlog, "store_ranges", store_slowly)
     async with repeating(lambda _: node.node.feed.follow_backlog(node.node.service.backlog)):
         page = await client.changes(after=cursor, wait_s=9)
