@@ -9,7 +9,8 @@ version that each key got from the last one, which has two effects:
   no longer carried, so the holder never undoes or deletes the other's write.
 
 If a response was lost, the lock's key has another version too, but still the holder's id. The holder then reads the
-keys, and recognises its own by the expiry that they share with the lock's key.
+keys, and recognises its own by the expiry that they share with the lock's key. An increment or a merge of another
+client keeps that expiry, so in this one case its key stays with the lock.
 """
 
 import logging

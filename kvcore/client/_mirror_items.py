@@ -42,7 +42,7 @@ class MirrorItems:
     """The valid items of a mirror, and the errors of its other keys. Any thread may use it.
 
     Attributes:
-        fast: Has the item of each key that it has. For any other key, call `find`.
+        fast: The items, to read without the lock. It is empty during a commit, so call `find` for a missing key.
     """
 
     def __init__(self) -> None:
@@ -105,8 +105,9 @@ class MirrorItems:
         with self._lock.get():
             self._finish_update()
             if self._frozen is None and self._errors:
-                self._frozen = with_errors = _ItemsWithErrors(self._items)
+                with_errors = _ItemsWithErrors(self._items)
                 with_errors.errors = self._errors
+                self._frozen = with_errors  # last, because other threads read it without the lock
             elif self._frozen is None:
                 self._frozen = frozendict(self._items)
             return self._frozen
