@@ -9,7 +9,7 @@ x-store: &store
     KVCORE_STORE__COCKROACH__TLS_CA_FILE: /run/secrets/ca.crt
 
 x-cockroach: &cockroach
-  image: cockroachdb/cockroach:v25.4.11 # a release with long-term support
+  image: cockroachdb/cockroach:v25.4.18 # a release with long-term support
   user: root # the owner of new volumes
   restart: unless-stopped
   read_only: true

@@ -32,7 +32,7 @@ services:
     logging:
       driver: json-file
       options: {max-size: 10m, max-file: "5"}
-    image: postgres:18.6-trixie
+    image: postgres:18.7-trixie
     user: "999:999" # the user postgres; /var/run/postgresql must belong to it
     tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:uid=999,gid=999,size=1m"]
     networks:

@@ -74,7 +74,7 @@ x-job: &job
 # Redis has no mem_limit, because CACHE_MAX_MEMORY already limits its memory.
 x-redis: &redis
   <<: *server
-  image: redis:8.8.3-trixie
+  image: redis:8.8.4-trixie
   user: redis
   environment:
     CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}
@@ -99,7 +99,7 @@ x-sentinel: &sentinel
 x-rabbitmq: &rabbitmq
   <<: *server
   # The tests download 4.2, but only the newest release line of RabbitMQ gets free fixes.
-  image: rabbitmq:4.3.8-management
+  image: rabbitmq:4.3.9-management
   user: rabbitmq
   environment:
     HOME: /var/lib/rabbitmq
@@ -329,7 +329,7 @@ services:
   prometheus:
     <<: *server
     profiles: [monitoring]
-    image: prom/prometheus:v3.13.3
+    image: prom/prometheus:v3.13.5
     ports: ["127.0.0.1:${PROMETHEUS_PORT}:9090"]
     command: [prometheus, --config.file=/config/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus]
     volumes: ["config:/config:ro", "prometheus-secrets:/run/secrets:ro", "prometheus:/prometheus"]

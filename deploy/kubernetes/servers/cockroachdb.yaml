@@ -4,7 +4,7 @@ metadata:
   name: cockroachdb
 spec:
   nodes: 3
-  image: {name: "cockroachdb/cockroach:v25.4.11"}
+  image: {name: "cockroachdb/cockroach:v25.4.18"}
   tlsEnabled: true # the operator issues the certificates
   dataStore:
     pvc:

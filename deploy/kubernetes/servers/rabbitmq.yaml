@@ -4,7 +4,7 @@ metadata:
   name: rabbitmq
 spec:
   replicas: 3
-  image: rabbitmq:4.3.8-management
+  image: rabbitmq:4.3.9-management
   persistence: {storage: 50Gi} # holds the accepted writes while the database is down
   rabbitmq:
     # A new queue gets replicas only on the nodes that have joined. Add the missing replicas when a node joins, and check every minute.

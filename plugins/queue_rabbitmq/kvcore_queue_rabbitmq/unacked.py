@@ -78,11 +78,7 @@ class UnackedCounter:
         self._receivers: dict[str, Callable[[Sequence[UnackedCount]], None]] = {}  # by correlation id, oldest first
 
     async def run(self) -> None:
-        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary.
-
-        An attempt can fail even on a healthy server. RabbitMQ deletes the exchange when the last process leaves it,
-        which can happen after this process has declared the exchange and before it has bound its queue.
-        """
+        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary."""
         closed = asyncio.ensure_future(self._connection.control.closed())
         for delay_s in exponential_delays(0.1, 60):
             try:
@@ -130,9 +126,7 @@ class UnackedCounter:
         with translate_errors("not-applied"):
             self._channel = await self._connection.channel(publisher_confirms=False)
             try:
-                workers = await self._channel.declare_exchange(
-                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
-                )
+                workers = await _declare_lasting_exchange(self._channel, self._exchange_name)
                 requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
                 await requests.bind(workers)
                 await requests.consume(self._on_request, no_ack=True)
@@ -218,6 +212,20 @@ class UnackedCounter:
 
         if receive := self._receivers.get(reply.correlation_id or ""):
             receive(msgpack_decoder(list[UnackedCount]).decode(reply.body))
+
+
+async def _declare_lasting_exchange(channel: AbstractChannel, name: str) -> AbstractExchange:
+    """Declare the exchange of the requests, so that it stays when the last process leaves.
+
+    Some versions of RabbitMQ damage their virtual host if an exchange deletes itself while a queue is being bound to
+    it: https://github.com/rabbitmq/rabbitmq-server/issues/18393. The flag `auto_delete` must stay nevertheless,
+    because brokers already have the exchange with it, and refuse another declaration. But an exchange deletes itself
+    only with its last binding. So it gets a permanent one, to an exchange without queues.
+    """
+    anchor = await channel.declare_exchange(f"{name}.anchor", ExchangeType.FANOUT, durable=True)
+    exchange = await channel.declare_exchange(name, ExchangeType.FANOUT, auto_delete=True)
+    await anchor.bind(exchange)
+    return exchange
 
 
 async def _count_unacked(consumer: RabbitConsumer) -> UnackedCount:

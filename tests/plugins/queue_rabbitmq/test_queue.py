@@ -1,6 +1,7 @@
 """The queue on a healthy cluster."""
 
 import asyncio
+import random
 import socket
 import time
 from typing import Any
@@ -182,6 +183,52 @@ async def test_held_writes_are_counted_again_after_a_silent_loss(
             await control.exchange_delete(f"{settings.prefix}.workers")
 
         await eventually(is_counted, what="the count after the loss")
+
+
+async def test_the_exchange_of_the_workers_stays_when_the_last_process_leaves(settings, channel):
+    """Some versions of RabbitMQ damage their virtual host if it deletes itself while the next process joins."""
+    async with connected_queue(settings) as queue:
+        counter = queue.session.unacked_counter
+        await counter.subscribed.wait()
+        await queue.session.publisher.connection.control.queue_delete(counter._requests_name)
+
+        await channel.get_exchange(f"{settings.prefix}.workers")  # raises if it is gone
+
+
+async def test_a_process_that_sets_no_anchor_can_join_the_exchange(settings, channel):
+    """Processes of 0.8.0 declare it like this, and must get the requests during a rolling upgrade."""
+    async with connected_queue(settings) as queue:
+        await queue.session.unacked_counter.subscribed.wait()
+        exchange = await channel.declare_exchange(f"{settings.prefix}.workers", "fanout", auto_delete=True)
+        requests = await channel.declare_queue(exclusive=True)
+        await requests.bind(exchange)
+
+        await queue.session.unacked_counter.ask(lambda _: True, lambda _: None)
+        await eventually(lambda: requests.get(fail=False), what="the request")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_process_can_leave_while_the_next_one_joins(settings):
+    """Without the anchor, RabbitMQ 4.3.6 ends each connection with INTERNAL_ERROR after about 15 rounds."""
+    chance = random.Random(1)
+
+    async def join(delay_s, has_joined, may_leave):
+        async with connected_queue(settings) as queue:
+            has_joined.set()
+            await asyncio.wait_for(queue.session.unacked_counter.subscribed.wait(), 10)
+            await may_leave.wait()
+            await asyncio.sleep(delay_s)  # the moment under test
+
+    may_leave = asyncio.Event()
+    previous = asyncio.create_task(join(0, asyncio.Event(), may_leave))
+    for _ in range(200):
+        next_may_leave = asyncio.Event()
+        current = asyncio.create_task(join(chance.uniform(0, 0.01), may_leave, next_may_leave))
+        await previous
+        previous, may_leave = current, next_may_leave
+    may_leave.set()
+    await previous
 
 
 async def test_a_binding_that_routes_nothing_is_replaced(settings, monkeypatch):

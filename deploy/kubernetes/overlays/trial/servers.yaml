@@ -11,7 +11,7 @@ metadata:
 spec:
   containers:
     - name: redis
-      image: redis:8.8.3-trixie
+      image: redis:8.8.4-trixie
       args: [--maxmemory, 100mb, --maxmemory-policy, volatile-ttl]
       resources:
         requests: {cpu: 100m, memory: 128Mi}
@@ -33,7 +33,7 @@ spec:
   enableServiceLinks: false # RabbitMQ would take variables such as RABBITMQ_PORT for settings
   containers:
     - name: rabbitmq
-      image: rabbitmq:4.3.8
+      image: rabbitmq:4.3.9
       env:
         - {name: RABBITMQ_DEFAULT_USER, value: kvcore}
         - {name: RABBITMQ_DEFAULT_PASS, value: trial}
@@ -63,7 +63,7 @@ metadata:
 spec:
   containers:
     - name: postgresql
-      image: postgres:18.6-trixie
+      image: postgres:18.7-trixie
       env:
         - {name: POSTGRES_USER, value: kvcore}
         - {name: POSTGRES_PASSWORD, value: trial}
