@@ -78,7 +78,7 @@ class UnackedCounter:
         self._receivers: dict[str, Callable[[Sequence[UnackedCount]], None]] = {}  # by correlation id, oldest first
 
     async def run(self) -> None:
-        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary."""
+        """Answer the requests of all processes until the connection ends. Subscribe again when that is necessary."""
         closed = asyncio.ensure_future(self._connection.control.closed())
         for delay_s in exponential_delays(0.1, 60):
             try:
@@ -218,9 +218,9 @@ async def _declare_lasting_exchange(channel: AbstractChannel, name: str) -> Abst
     """Declare the exchange of the requests, so that it stays when the last process leaves.
 
     Some versions of RabbitMQ damage their virtual host if an exchange deletes itself while a queue is being bound to
-    it: https://github.com/rabbitmq/rabbitmq-server/issues/18393. The flag `auto_delete` must stay nevertheless,
-    because brokers already have the exchange with it, and refuse another declaration. But an exchange deletes itself
-    only with its last binding. So it gets a permanent one, to an exchange without queues.
+    it: see the release notes of 4.3.9. The flag `auto_delete` must stay nevertheless, because brokers already have the
+    exchange with it, and refuse another declaration. But an exchange deletes itself only with its last binding. So it
+    gets a permanent binding, to an exchange without queues.
     """
     anchor = await channel.declare_exchange(f"{name}.anchor", ExchangeType.FANOUT, durable=True)
     exchange = await channel.declare_exchange(name, ExchangeType.FANOUT, auto_delete=True)
