@@ -30,8 +30,6 @@ from kvcore_store_cockroach.target import ServerAddress, Target
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """The first statements of a script on PostgreSQL, which runs all statements of one message as one transaction."""
 COMMIT: Final = Statement(b"COMMIT")
-_SLOW_UPLOAD_BYTES: Final = 128 << 10
-"""Larger parameters wait for the reply to BEGIN, so that they get a Sync. Otherwise their sender could look frozen."""
 _FULL_RETRY_DELAY_S: Final = 0.25
 _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 """How long a command of kvctl waits for a free connection."""
@@ -249,11 +247,6 @@ class Connection(AsyncConnection[TupleRow]):
 
         Unless a transaction is open, the first statement must be BEGIN.
         """
-        is_idle = self.pgconn.transaction_status == TransactionStatus.IDLE
-        if is_idle and any(each.size_bytes > _SLOW_UPLOAD_BYTES for each in statements):
-            await self.send(statements[:1])
-            statements = statements[1:]
-
         # A prepared statement belongs to one session, which a pooler may change. CockroachDB can forget a statement
         # that a failed pipeline has prepared.
         keep_prepared = self.server.kind == "PostgreSQL" and not self.is_behind_pooler

@@ -51,5 +51,5 @@ async def _wait_for_writers(database: Database) -> None:
         await asyncio.sleep(delay_s)  # the database does not announce the end of a transaction, so poll
         if delay_s == _MAX_POLL_S:
             with suppress(UnavailableError):  # the user may lack the privilege, and `writers` reports an outage
-                await database.run("end_frozen", {"only_blockers": False})
+                await database.run("end_frozen", {"is_fence": True})
         writers.intersection_update(await database.run("writers"))

@@ -16,7 +16,10 @@ logger = logging.getLogger(__name__)
 _SLOW_S: Final = 0.25
 """A statement that takes longer than this may be waiting for the locks of a frozen node."""
 _TIMES_EACH_STATEMENT: Final = "CockroachDB"
-"""This server starts its idle timeout after each statement, and not at a Sync (`execStmt` in its source)."""
+"""This server lacks the functions of end_frozen.sql, so we rely on its `idle_in_transaction_session_timeout`.
+
+We assume that this timeout also runs between two statements of a pipeline. That is unconfirmed.
+"""
 _GRANT: Final = "Grant EXECUTE on pg_terminate_backend to the user of kvcore"
 _LINGER_S: Final = 5.0
 """The connection stays open for this long after the last slow statement, because opening it takes many round trips."""
@@ -53,7 +56,7 @@ async def _watch(connection: Connection, settings: PgwireSettings, pooled: Itera
                 if slow.started_at != connection.started_at:  # the pool has moved to another server
                     return
                 async with time_limit(settings):
-                    await connection.run("end_frozen", {"only_blockers": True}, prepare=False)
+                    await connection.run("end_frozen", {"is_fence": False}, prepare=False)
                 ends_at = time.monotonic() + _LINGER_S
             await asyncio.sleep(_SLOW_S)  # as above
     finally:

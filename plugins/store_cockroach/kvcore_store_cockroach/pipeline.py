@@ -39,6 +39,11 @@ class Statement(msgspec.Struct, frozen=True):
     types: Sequence[int] = ()
     size_bytes: int = 0
 
+    @property
+    def is_large(self) -> bool:
+        """Whether a Sync precedes the parameters, if the transaction has begun in an earlier round trip."""
+        return self.size_bytes > _LARGE_BYTES
+
 
 @cache
 def number_parameters(text: str) -> tuple[bytes, Sequence[str]]:
@@ -73,7 +78,7 @@ class Pipeline:
         self._pgconn.enter_pipeline_mode()
 
         for statement in statements:
-            needs_sync = is_in_transaction and statement.size_bytes > _LARGE_BYTES
+            needs_sync = is_in_transaction and statement.is_large
             formats = [Format.BINARY] * len(statement.values)
             if keep_prepared or needs_sync:
                 name = self._prepared.get(statement.text) or self._prepare(statement, keep_prepared=keep_prepared)

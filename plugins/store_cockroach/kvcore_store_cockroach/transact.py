@@ -83,12 +83,7 @@ class TransactionRunner:
         self._idle_timeout_ms = max(timeout_ms, min(2 * timeout_ms, _MAX_DOUBLED_TIMEOUT_MS))
 
         try:
-            statements = [
-                *_build_begin(connection, timeout_ms),
-                connection.bind("lock_keys", {"keys": TextArray(self._transaction.keys)}),
-                connection.bind("snapshot", self._snapshot_parameters),
-            ]
-            snapshot = self._parse_snapshot(await _send(connection, statements))
+            snapshot = await self._lock_and_read(connection, timeout_ms)
             self._check_acceptance(connection)
 
             commit = self._decide(snapshot)
@@ -105,6 +100,17 @@ class TransactionRunner:
             raise
         finally:
             await connection.release_locks()
+
+    async def _lock_and_read(self, connection: Connection, timeout_ms: int) -> Snapshot:
+        begin = _build_begin(connection, timeout_ms)
+        lock = connection.bind("lock_keys", {"keys": TextArray(self._transaction.keys)})
+        read = connection.bind("snapshot", self._snapshot_parameters)
+
+        # `read` is sent while the keys are locked. If it is large, it needs a Sync, or this node could look frozen.
+        if read.is_large:
+            await _send(connection, begin)
+            begin = []
+        return self._parse_snapshot(await _send(connection, [*begin, lock, read]))
 
     def _check_acceptance(self, connection: Connection) -> None:
         """Start again on a new connection if the snapshot is the first sign of a `kvctl store accept`.

@@ -134,26 +134,36 @@ FREEZES = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("waiter", ["write", "fence"])
-@pytest.mark.parametrize("freeze", FREEZES)
-async def test_a_node_that_freezes_in_a_pipeline_does_not_keep_its_locks(address, test_db, store, freeze, waiter):
-    """Another node goes on within the default deadline of 5 seconds."""
+@asynccontextmanager
+async def frozen_node(address, test_db, freeze):
     call, find = FREEZES[freeze]
     async with open_wired(address, test_db) as (remote, wire):
         wire.freeze_at = find
         task = asyncio.create_task(call(remote))
         await asyncio.wait_for(wire.is_frozen.wait(), 10)
         try:
-            async with asyncio.timeout(5):
-                if waiter == "fence":
-                    await store.add_prefix_fence("other/", version(7))
-                await store.apply([put(KEY, 7)])
+            yield
         finally:
             task.cancel()
             await asyncio.wait([task])
 
+
+@pytest.mark.slow
+@pytest.mark.parametrize("freeze", FREEZES)
+async def test_a_node_that_freezes_in_a_pipeline_does_not_keep_its_locks(address, test_db, store, freeze):
+    """Another node goes on within the default deadline of 5 seconds."""
+    async with frozen_node(address, test_db, freeze), asyncio.timeout(5):
+        await store.apply([put(KEY, 7)])
+
     assert await store.versions([KEY]) == [version(7)]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+async def test_a_frozen_node_does_not_hold_up_a_fence_for_ever(address, test_db, store):
+    """No write needs its keys, so it gets 30 seconds."""
+    async with frozen_node(address, test_db, "before the end of a write"), asyncio.timeout(40):
+        await store.add_prefix_fence("other/", version(7))
 
 
 @pytest.mark.slow
@@ -173,22 +183,54 @@ class SlowWire(Wire):
     """Takes seconds for the bytes of `VALUE`."""
 
     async def forward(self, data, sink, *, is_request):
-        head, marker, rest = data.partition(VALUE)
+        head, *rests = data.split(VALUE)
         await super().forward(head, sink, is_request=is_request)
-        if marker:
+        for rest in rests:
             self.is_frozen.set()
             await asyncio.sleep(2.5)  # the slowness under test
-            await super().forward(marker + rest, sink, is_request=is_request)
+            await super().forward(VALUE + rest, sink, is_request=is_request)
+
+
+async def lock_table(test_db):
+    async with await connect(test_db, test_db.hosts[0]) as other:
+        await other.execute("BEGIN; LOCK kvcore_entries")
 
 
 @pytest.mark.slow
-async def test_a_fence_does_not_end_the_upload_of_a_large_value(address, test_db, store):
+@pytest.mark.parametrize("waiter", ["fence", "maintenance"])
+@pytest.mark.parametrize("size_bytes", [10_000, 120_000, 200_000])
+async def test_a_slow_upload_is_not_ended_unless_a_write_needs_its_keys(address, test_db, store, size_bytes, waiter):
+    """Behind a pooler, it holds a lock on the table meanwhile, and the server cannot tell it from a frozen node."""
     wire = SlowWire(address)
     async with wire.serve() as host, open_store(msgspec.structs.replace(test_db, hosts=(host,))) as remote:
-        task = asyncio.create_task(remote.apply([put(KEY, 1, bytes(200_000) + VALUE)]))
+        task = asyncio.create_task(remote.apply([put(KEY, 1, bytes(size_bytes) + VALUE)]))
         await asyncio.wait_for(wire.is_frozen.wait(), 10)
-        await store.add_prefix_fence("other/", version(7))
+        if waiter == "fence":
+            await store.add_prefix_fence("other/", version(7))
+        else:
+            await asyncio.gather(lock_table(test_db), call_later(0.3, store.apply([put("other")])))
         await asyncio.wait_for(task, 20)
+        assert remote.pool().retries == 0
+
+
+async def call_later(delay_s, call):
+    await asyncio.sleep(delay_s)
+    await call
+
+
+@pytest.mark.slow
+async def test_many_keys_on_a_slow_link_get_the_time_of_their_deadline(address, test_db, store):
+    """The keys are sent twice, and are locked when they are sent for the second time."""
+    wire = SlowWire(address)
+    keys = [KEY, *(f"t/{number:050}" for number in range(600)), f"z/{VALUE.decode()}"]
+    transaction = msgspec.structs.replace(locking(KEY), keys=keys, deadline_s=20)
+    async with wire.serve() as host, open_store(msgspec.structs.replace(test_db, hosts=(host,))) as remote:
+        task = asyncio.create_task(remote.transact(transaction, lambda _: Commit([put(KEY, 1)])))
+        number = 1
+        while not task.done():
+            number += 1
+            await store.apply([put(KEY, number)])
+        await task
         assert remote.pool().retries == 0
 
 
