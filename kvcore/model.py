@@ -73,6 +73,9 @@ TOKENS_ROW: Final = RESERVED_PREFIX + "t"
 DEPENDENCY_ROWS: Final = RESERVED_PREFIX + "u"
 """Begins the rows that say what the store depends on. The name of a `Dependency` follows it."""
 
+WRITER_ROWS: Final = RESERVED_PREFIX + "w"
+"""Begins the rows that show how processes have written values: see `Dependency.describe_writes`."""
+
 Ack = Literal["accepted", "stored"]
 """When a write is acknowledged: as soon as the queue has it, or when the store has it.
 

@@ -30,6 +30,9 @@ class Dependency(msgspec.Struct, frozen=True, kw_only=True):
             called at each start, also if the dependency is given up, so it must read only a few keys.
         describe_need: Takes an entry of the store without its wrappers, and says what a process needs to read it, such
             as the id of an encryption key. It must work without settings. A restore compares two entries with it.
+        describe_writes: Says how this process writes values at the moment, such as with which encryption key. It is
+            called every second. For each new result, the process writes a row under `WRITER_ROWS` through the wrappers
+            of the store. So `inspect` finds an example of each way of writing there, however large the store is.
     """
 
     name: str
@@ -37,3 +40,4 @@ class Dependency(msgspec.Struct, frozen=True, kw_only=True):
     refusal: str
     inspect: Callable[[Store], Awaitable[str]] | None = None
     describe_need: Callable[[Entry], str] | None = None
+    describe_writes: Callable[[], str] | None = None

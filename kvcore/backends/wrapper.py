@@ -47,9 +47,13 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 _RESULT_LABEL: Final = b"\0wrapped"
 """The start of a saved result that a wrapper has encoded, or has failed to decode.
 
-An encoded result goes on with the wrapper's name, a space and the data. A result that cannot be decoded goes on with a
-space and the reason. A plain result begins with 8 bytes of a hash, so in practice it never begins like this.
+An encoded result goes on with the wrapper's name, a space and the data. A plain result begins with 8 bytes of a hash,
+so in practice it never begins like this.
 """
+_DAMAGED_RESULT: Final = _RESULT_LABEL + b" "
+"""Precedes the reason why no process can read a saved result."""
+_UNDECODED_RESULT: Final = _RESULT_LABEL + b"? "
+"""Precedes the reason why this process cannot read a saved result, which a process with other settings may."""
 
 
 class UnreadableEntry(Entry, frozen=True, gc=False):
@@ -187,19 +191,16 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         return data if encoded is None else self._result_label + encoded
 
     def _decode_result(self, digest: bytes, stored: bytes) -> bytes:
-        """Reverse `_encode_result`. If the data cannot be decoded, return an `unreadable_result` with the reason."""
-        try:
-            if stored.startswith(self._result_label):
-                return self._decode_checked(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
+        """Reverse `_encode_result`. If the data cannot be decoded, return the reason after a `_RESULT_LABEL`."""
+        if stored.startswith((_DAMAGED_RESULT, _UNDECODED_RESULT)):  # keep the reason that `inner` has given
+            return stored
 
-            # This wrapper has not encoded the result. If `inner` has marked it as unreadable, keep that reason.
-            is_unreadable = stored.startswith(_RESULT_LABEL + b" ")
-            if not is_unreadable:
-                self._check_unencoded()
-        except Exception as error:  # noqa: BLE001 - as in `decode_entry`
-            return unreadable_result(self._explain(error, None))
-
-        return stored
+        is_encoded = stored.startswith(self._result_label)
+        entry = Entry(ZERO, stored.removeprefix(self._result_label), f"@{self.name}:0 " if is_encoded else "")
+        decoded = self.decode_entry(f"\0{digest.hex()}", entry)
+        if isinstance(decoded, UnreadableEntry):
+            return (_DAMAGED_RESULT if decoded.is_damaged else _UNDECODED_RESULT) + decoded.reason.encode()
+        return decoded.value or b""
 
     def _explain(self, error: Exception, method: object) -> str:
         if isinstance(error, KvcoreError):
@@ -404,18 +405,30 @@ def is_damaged(entry: Entry | None) -> bool:
 
 
 def unreadable_result(reason: str) -> bytes:
-    """Return the bytes that stand for a saved result which cannot be read."""
-    return _RESULT_LABEL + b" " + reason.encode()
+    """Return the bytes that stand for a saved result which is damaged."""
+    return _DAMAGED_RESULT + reason.encode()
+
+
+def is_damaged_result(data: bytes) -> bool:
+    """Return True if no setting can make a saved result readable."""
+    return data.startswith(_DAMAGED_RESULT)
 
 
 def find_unreadable_result(data: bytes) -> UnavailableError | None:
     """Return the error for a saved result that is still encoded, or None if it can be used."""
+    reason = explain_unreadable_result(data)
+    if reason is None:
+        return None
+    return UnavailableError(f"this Idempotency-Key has a result that cannot be read: {reason}", outcome="unknown")
+
+
+def explain_unreadable_result(data: bytes) -> str | None:
+    """Return why a saved result cannot be used, or None if it can."""
     if not data.startswith(_RESULT_LABEL):
         return None
 
     name, _, rest = data.removeprefix(_RESULT_LABEL).decode(errors="replace").partition(" ")
-    reason = _describe_missing_wrapper(name) if name else rest
-    return UnavailableError(f"this Idempotency-Key has a result that cannot be read: {reason}", outcome="unknown")
+    return rest if data.startswith((_DAMAGED_RESULT, _UNDECODED_RESULT)) else _describe_missing_wrapper(name)
 
 
 def strip_labels(entry: Entry) -> tuple[int, str]:

@@ -18,6 +18,7 @@ lazy from kvcore.backends.identity import IdentityTracker
 lazy from kvcore.cli._refusals import inspect_backend
 lazy from kvcore.cli._restored_tokens import restore_tokens
 lazy from kvcore.config import ResolvedSettings
+lazy from kvcore.model import DEPENDENCY_ROWS
 lazy from kvcore.node.dependencies import collect_dependencies, list_remembered, write_rows
 lazy from kvcore.registry import PluginRegistry
 
@@ -192,4 +193,4 @@ async def _forget(resolved: ResolvedSettings, plugins: PluginRegistry, name: str
         store = await plugins.open_component(
             stack, "store", resolved.settings.store.backend, resolved.backends["store"]
         )
-        await write_rows(plugins.wrap_store(store, resolved), {name: False})
+        await write_rows(plugins.wrap_store(store, resolved), {DEPENDENCY_ROWS + name: False})

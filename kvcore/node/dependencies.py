@@ -34,7 +34,7 @@ from kvcore.backends.wrapper import find_unreadable, is_damaged, remove_wrappers
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import AUTH_NONE, NO_CACHE, NO_QUEUE
 from kvcore.errors import DamagedStoreError, KvcoreError, UnavailableError
-from kvcore.model import DEPENDENCY_ROWS, TOKENS_ROW, Entry, Mutation
+from kvcore.model import DEPENDENCY_ROWS, TOKENS_ROW, WRITER_ROWS, Entry, Mutation
 from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.auth.token_row import decode_row
 from kvcore.node.clock import HybridClock
@@ -128,9 +128,9 @@ async def list_remembered(store: Store, known_names: Collection[str]) -> set[str
 
 
 async def write_rows(store: Store, changes: Mapping[str, bool]) -> None:
-    """Let a store remember the names with True, and forget those with False."""
-    keys = sorted(DEPENDENCY_ROWS + name for name in changes)
-    await store.transact(Transaction(keys=keys, value_keys=frozenset(), max_bytes=0), partial(_build_commit, changes))
+    """Write the rows with True, and delete those with False."""
+    transaction = Transaction(keys=sorted(changes), value_keys=frozenset(), max_bytes=0)
+    await store.transact(transaction, partial(_build_commit, changes))
 
 
 async def _read_rows(store: Store, names: Sequence[str]) -> dict[str, Entry]:
@@ -181,6 +181,7 @@ class DependencyGuard:
         self._has_started = False
         self._maybe_used: set[str] = set()  # given up here, but another process may still use them
         self._saved_states: Mapping[str, DependencyState] = {}
+        self._saved_writer_rows: set[str] = set()
         self._is_failing = False
 
     async def run(self) -> None:
@@ -223,7 +224,7 @@ class DependencyGuard:
 
     async def aclose(self) -> None:
         """Record a state that has changed in the last second."""
-        if self._saved_states and self._get_states() != self._saved_states:
+        if self._saved_states and not self._is_saved(self._get_states(), self._name_writer_rows()):
             await self._update()
 
     def list_used(self) -> list[str]:
@@ -232,6 +233,14 @@ class DependencyGuard:
 
     def _get_states(self) -> dict[str, DependencyState]:
         return {dependency.name: dependency.get_state() for dependency in self._dependencies}
+
+    def _name_writer_rows(self) -> set[str]:
+        return {
+            f"{WRITER_ROWS}{each.name} {each.describe_writes()}" for each in self._dependencies if each.describe_writes
+        }
+
+    def _is_saved(self, states: Mapping[str, DependencyState], writer_rows: set[str]) -> bool:
+        return states == self._saved_states and writer_rows == self._saved_writer_rows
 
     async def find_refusals(self) -> list[str]:
         """Return why the process must not serve. Damage is passed over, because it costs only what is damaged.
@@ -266,20 +275,22 @@ class DependencyGuard:
 
         async with self._turn:
             states = self._get_states()
+            writer_rows = self._name_writer_rows()
             try:
-                changes = await self._find_changes(states)
+                changes = await self._find_changes(states) | dict.fromkeys(writer_rows - self._saved_writer_rows, True)
                 if changes:
                     await self._write(partial(write_rows, self._store, changes))
             except KvcoreError as error:
-                if not self._is_failing and states != self._saved_states:
+                if not self._is_failing and not self._is_saved(states, writer_rows):
                     logger.warning("cannot record what the store depends on, trying again: %s", error)
                 self._is_failing = True
             else:
                 self._saved_states = states
+                self._saved_writer_rows = writer_rows
                 self._is_failing = False
 
     async def _find_changes(self, states: Mapping[str, DependencyState]) -> dict[str, bool]:
-        """Return the names whose rows must change, each with True to write the row or False to delete it.
+        """Return the rows of dependencies that must change, each with True to write it or False to delete it.
 
         A process deletes a row, or replaces one that it cannot decode, only once for each new state. Otherwise two
         processes that disagree would overwrite each other every second. If such a row comes back, it is deleted again
@@ -302,7 +313,7 @@ class DependencyGuard:
             unused = await self._read(partial(_find_unused, self._store, earlier)) if earlier else set()
             to_delete |= unused & rows.keys()
             self._maybe_used = given_up - (unused - rows.keys())
-        return dict.fromkeys(to_write, True) | dict.fromkeys(to_delete, False)
+        return {DEPENDENCY_ROWS + name: name in to_write for name in to_write | to_delete}
 
 
 async def _call(read: Callable[[], Awaitable[Any]]) -> Any:
@@ -318,6 +329,4 @@ def _build_commit(changes: Mapping[str, bool], snapshot: Snapshot) -> Commit:
     version = clock.stamp()
     row = Entry(version, b"true")
     tombstone = Entry(version)
-    return Commit(
-        [Mutation(DEPENDENCY_ROWS + name, row if is_used else tombstone) for name, is_used in changes.items()]
-    )
+    return Commit([Mutation(name, row if is_used else tombstone) for name, is_used in changes.items()])

@@ -48,7 +48,7 @@ _PLUGIN_TASKS: Final = {
     "Add commands": """connected Connection ConfigFile load_settings load_plugin_settings AsJson show format_table
         print_message can_keep_tokens print_restored_tokens progress_bar""",
     "Wrap the store": "StoreWrapper UnreadableEntry unreadable_result strip_labels RESULT_TTL_S",
-    "Make a store remember a plugin": "Dependency DependencyState DEPENDENCY_ROWS",
+    "Make a store remember a plugin": "Dependency DependencyState DEPENDENCY_ROWS WRITER_ROWS",
     "Export traces": "TracerFactory Tracer Span SpanKind",
     "Write any backend": """BackendFactory Capability require Limits Mutation MAX_READ_BYTES FailureOutcome
         Status ServerState PoolStats Diagnosis Finding Reports SavedReport""",

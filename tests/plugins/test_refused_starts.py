@@ -13,6 +13,7 @@ from deploy.servers import Database
 from deploy.servers.nodes import running_node
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
+from kvcore.model import DEPENDENCY_ROWS
 from kvcore.node.dependencies import write_rows
 from kvcore.node.runtime import open_node
 from kvcore.registry import load_plugins
@@ -50,7 +51,7 @@ def start(settings: Settings, remember: str = "") -> str:
         async with open_node(resolve(plugins, environment={}, flags=settings), plugins) as node:
             await node.health()
             if remember:
-                await write_rows(node.tiers["store"].backend, {remember: True})
+                await write_rows(node.tiers["store"].backend, {DEPENDENCY_ROWS + remember: True})
 
     try:
         asyncio.run(open_and_close())

@@ -80,11 +80,15 @@ class TokenAdministration:
         Raises:
             ForbiddenError: the row is damaged, so it cannot confirm that the caller's stored token is still valid.
             InvalidRequestError: the row is intact and has tokens.
+            UnreadableValueError: this node merely lacks a setting, such as an encryption key.
         """
 
         def clear(row: TokenRow) -> tuple[TokenRecord, ...]:
             if row.damage and all(token.digest != self._caller_digest for token in self._local):
                 raise ForbiddenError("the stored tokens are damaged, so a reset needs a token from the token file")
+
+            if row.needs_setting:
+                raise UnreadableValueError(f"nothing was reset, because {describe_damage(row)}")
 
             self._find_caller(row)
             if row.tokens:

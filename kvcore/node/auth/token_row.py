@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Meta
 
 from kvcore.backends.authenticator import Scope
-from kvcore.backends.wrapper import find_unreadable
+from kvcore.backends.wrapper import UnreadableEntry, find_unreadable
 from kvcore.model import TOKENS_ROW, ZERO, Entry, Mutation, Version
 from kvcore.wire.decoding import msgpack_decoder
 
@@ -35,11 +35,15 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TokenRow(msgspec.Struct, frozen=True):
-    """The row at one version, which is `ZERO` if the store has no row. `damage` says why the row cannot be read."""
+    """The row at one version, which is `ZERO` if the store has no row.
+
+    `damage` says why the row cannot be read. With `needs_setting`, a node with other settings may be able to read it.
+    """
 
     version: Version = ZERO
     tokens: tuple[TokenRecord, ...] = ()
     damage: str = ""
+    needs_setting: bool = False
 
 
 def decode_row(entry: Entry | None) -> TokenRow:
@@ -49,7 +53,8 @@ def decode_row(entry: Entry | None) -> TokenRow:
 
     error = find_unreadable("stored tokens", entry)
     if error:
-        return TokenRow(entry.version, damage=str(error))
+        needs_setting = isinstance(entry, UnreadableEntry) and not entry.is_damaged
+        return TokenRow(entry.version, damage=str(error), needs_setting=needs_setting)
 
     try:
         return TokenRow(entry.version, msgpack_decoder(tuple[TokenRecord, ...]).decode(entry.value or b""))

@@ -188,10 +188,10 @@ class TokenStore:
 
 def describe_damage(row: TokenRow) -> str:
     """Return why a row cannot be read, and the remedy."""
-    return (
-        f"the stored tokens are damaged or unreadable ({row.damage}). The tokens of the file still work."
-        " If you cannot correct the cause, run `kvctl token reset` and create the stored tokens again"
-    )
+    message = f"the stored tokens are damaged or unreadable ({row.damage}). The tokens of the file still work"
+    if row.needs_setting:
+        return message
+    return f"{message}. If you cannot correct the cause, run `kvctl token reset` and create the stored tokens again"
 
 
 def _next_version(row: TokenRow) -> Version:

@@ -281,6 +281,9 @@ def record_versions(
             yet, it is recorded too, as when the key was written before its prefix got a history. Either way, that
             value is kept for the whole retention from now on.
         free_bytes: How much the history may grow. A key whose new versions need more keeps the versions it has.
+
+    Raises:
+        UnreadableValueError: this node lacks a setting that a list or a replaced value needs.
     """
     by_key: dict[str, list[_NewVersion]] = {}
     for write, author in builder.versions:
@@ -301,7 +304,9 @@ def record_versions(
         if replaced is None or not replaced.is_live(builder.now_ms):
             if replaced is not None and records and replaced_record is None:  # a delete that was not recorded
                 added.insert(0, _NewVersion(Entry(replaced.version), author=None, at_ms=version_ms(replaced.version)))
-        elif key in value_keys and not find_unreadable(key, replaced):
+        elif key in value_keys and not is_damaged(replaced):
+            if error := find_unreadable(key, replaced):
+                raise error
             if replaced_record is None:  # a put that was not recorded
                 added.insert(0, _NewVersion(replaced, author=None, at_ms=version_ms(replaced.version)))
             elif not builder.has(value_row_name(name, replaced_record.value_row or 0)):

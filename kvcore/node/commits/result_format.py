@@ -15,7 +15,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvcore.backends.wrapper import find_unreadable_result, unreadable_result
+from kvcore.backends.wrapper import explain_unreadable_result, is_damaged_result, unreadable_result
+from kvcore.errors import UnreadableValueError
 from kvcore.wire.decoding import msgpack_decoder
 
 FINGERPRINT_BYTES: Final = 8
@@ -107,13 +108,24 @@ def decode_saved(encoded: memoryview) -> Success | FailedConditions | SavedError
 
 
 def erase_from_result(data: bytes, text: str, *, is_prefix: bool) -> bytes | None:
-    """Return the data of a saved result without the values of the key or prefix `text`, or None if it has none."""
+    """Return the data of a saved result without the values of the key or prefix `text`, or None if it has none.
+
+    Raises:
+        UnreadableValueError: this node lacks a setting that the result needs, such as an encryption key.
+    """
     if data == _ERASED_RESULT or _DELETION_ID.fullmatch(data):
         return None
 
-    # A result that cannot be read may have any value, and is of no use to a retry.
-    if find_unreadable_result(data):
+    # A damaged result may have any value, and is of no use to a retry.
+    if is_damaged_result(data):
         return _ERASED_RESULT
+    reason = explain_unreadable_result(data)
+    if reason is not None:
+        raise UnreadableValueError(
+            f"the history is erased, but the saved result of an idempotency key may still have a value, and cannot be"
+            f" read: {reason}. Correct that, or wait a day until the result has expired, and erase again"
+        )
+
     try:
         saved = decode_saved(memoryview(data)[FINGERPRINT_BYTES:])
     except msgspec.DecodeError, UnicodeError, zlib.error:

@@ -8,7 +8,7 @@ is the name of a row, or a made-up name that sorts in the same order. It may sto
   The pages sort by the ids of their deletions, so this holds when the erasure reaches the deletion's first page.
 
 Erasing whole deletions and versions only deletes rows, so it works on a full disk. Erasing the empty prefix needs no
-readable row, so it also works after an encryption key was lost.
+readable row of the history, so it also works after an encryption key was lost.
 """
 
 import asyncio
@@ -140,16 +140,27 @@ class Eraser:
 
     async def _erase_from_results(self, text: str, is_prefix: bool, after: str) -> AsyncIterator[bytes]:
         """Remove the values of the keys from the saved results. Yield the position after each step."""
-
-        def edit(_digest: bytes, data: bytes) -> bytes | None:
-            return erase_from_result(data, text, is_prefix=is_prefix)
-
         cursor = _RESULTS_CURSOR.fullmatch(after)
-        position = await self._edit_results(bytes.fromhex(cursor[1]) if cursor else b"", edit)
+        position = await self._edit_next_results(bytes.fromhex(cursor[1]) if cursor else b"", text, is_prefix)
         while position is not None:
             yield position
             await asyncio.sleep(0)  # an embedded store never yields to other requests
-            position = await self._edit_results(position, edit)
+            position = await self._edit_next_results(position, text, is_prefix)
+
+    async def _edit_next_results(self, position: bytes, text: str, is_prefix: bool) -> bytes | None:
+        errors = []  # a store need not expect an error from `edit`
+
+        def edit(_digest: bytes, data: bytes) -> bytes | None:
+            try:
+                return erase_from_result(data, text, is_prefix=is_prefix)
+            except UnreadableValueError as error:
+                errors.append(error)
+                return None
+
+        next_position = await self._edit_results(position, edit)
+        if errors:
+            raise errors[0]
+        return next_position
 
     async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
         async for page in self._store.scanner.pages(KeyRange().with_prefix(prefix).after(after), _STEP_ROWS):

@@ -318,11 +318,11 @@ class Evaluation:
         return results
 
     def _check_version_lists(self, pending: PendingTransaction) -> None:
-        """Raise the error of an unreadable list of versions, so that it fails this request, not the group."""
+        """Raise the error of a list or value that the history could not keep. It fails this request, not the group."""
         for key in pending.history_keys:
-            version_list = self._current.get(list_name(key), _NEVER_WRITTEN)
-            if not is_damaged(version_list):
-                _readable(key, version_list)
+            for entry in (self._current.get(list_name(key)), self._live_or_none(self._current.get(key))):
+                if entry is not None and not is_damaged(entry):
+                    _readable(key, entry)
 
     def _build_failure(self, index: int, key: str) -> FailedCondition:
         """Report the version from before this request, because the request's own writes will be discarded."""

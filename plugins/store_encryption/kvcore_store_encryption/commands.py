@@ -7,7 +7,6 @@ import msgspec
 import typer
 
 from kvcore.plugin import (
-    DEPENDENCY_ROWS,
     RESERVED_PREFIX,
     RESULT_TTL_S,
     TOKENS_ROW,
@@ -21,7 +20,7 @@ from kvcore.plugin import (
     show,
 )
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest
-from kvcore_store_encryption.settings import WRAPPER_NAME
+from kvcore_store_encryption.settings import RECORD_ROWS, WRAPPER_NAME
 lazy from kvcore.client import Client, Retries
 
 _OFF: Final = "off"
@@ -172,6 +171,6 @@ def _describe_key(key: str) -> str:
     """Return a key in quotes, or the purpose of a row of kvcore itself."""
     if key == TOKENS_ROW:
         return "the stored tokens"
-    if key.startswith(DEPENDENCY_ROWS):
+    if key.startswith(RECORD_ROWS):
         return "what the store remembers"
     return "the history" if key.startswith(RESERVED_PREFIX) else repr(key[:200])

@@ -1,12 +1,17 @@
-"""Keeps a process that could not read the values of its store from serving that store."""
+"""Keeps a process that could not read the values of its store from serving that store.
+
+Each process writes a row under `WRITER_ROWS` with its first key, and that row needs this key until a rewrite has
+replaced it. So these rows show every key that values may need. A sample of the values covers the stores whose writers
+have left no such rows, because they ran without the plugin or with an earlier release.
+"""
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from kvcore.plugin import (
-    DEPENDENCY_ROWS,
+    WRITER_ROWS,
     Capability,
     Dependency,
     DependencyState,
@@ -20,6 +25,7 @@ from kvcore.plugin import (
 from kvcore_store_encryption.settings import (
     LOST,
     PLAINTEXT,
+    RECORD_ROWS,
     SETTING,
     WRAPPER_NAME,
     EncryptionSettings,
@@ -54,11 +60,14 @@ def build_dependency(settings: EncryptionSettings | None) -> Dependency:
     if settings is None:
         return build(get_state=lambda: "missing", inspect=_find_values)
 
-    def get_state() -> DependencyState:
-        first_key_id = next(iter(parse_keys(settings.keys.reveal())))
-        return "given-up" if first_key_id == PLAINTEXT else "used"
+    def get_first_key_id() -> str:
+        return next(iter(parse_keys(settings.keys.reveal())))
 
-    return build(get_state=get_state, inspect=partial(_find_unreadable_values, settings))
+    def get_state() -> DependencyState:
+        return "given-up" if get_first_key_id() == PLAINTEXT else "used"
+
+    inspect = partial(_find_unreadable_values, settings)
+    return build(get_state=get_state, inspect=inspect, describe_writes=get_first_key_id)
 
 
 def _name_key(entry: Entry) -> str:
@@ -74,48 +83,51 @@ async def _find_unreadable_values(settings: EncryptionSettings, store: Store) ->
     """Refuse a store whose values this process could not read with its list of keys."""
     own_ids = parse_keys(settings.keys.reveal()).keys()
     sample = await _sample(store)
-    # A process repairs the rows of dependencies itself, so they need not be readable.
-    values = [item for item in sample if not item.key.startswith(DEPENDENCY_ROWS)]
+    writer_ids = await _read_key_ids(store, [item for item in sample if item.key.startswith(WRITER_ROWS)])
+    values = [item for item in sample if not item.key.startswith(RECORD_ROWS)]
     if own_ids == {PLAINTEXT}:
-        return _ONLY_PLAINTEXT if any(map(_is_encrypted, values)) else ""
+        return _ONLY_PLAINTEXT if writer_ids - {PLAINTEXT} or any(map(_is_encrypted, values)) else ""
 
-    refusal = await _find_other_keys(store, sample, own_ids)
-    return refusal if refusal or PLAINTEXT in own_ids else await _find_plain_values(store, values)
+    known_ids = list_known_ids(own_ids)
+    missing_ids = writer_ids - known_ids - {PLAINTEXT} or await _find_other_keys(store, sample, known_ids)
+    if missing_ids:
+        return (
+            f"this store is encrypted with the key {', '.join(sorted(missing_ids))}, but this process has"
+            f" {', '.join(own_ids)}. Add that key to {SETTING}. Only if it is lost for good, add"
+            f" `{LOST}{min(missing_ids)}` to the end instead, and do without the values and the history that need it"
+        )
+
+    lacks_plaintext = PLAINTEXT not in own_ids and (PLAINTEXT in writer_ids or await _has_plain_values(store, values))
+    return _WITHOUT_PLAINTEXT if lacks_plaintext else ""
 
 
-async def _find_plain_values(store: Store, values: Sequence[KeyMetadata]) -> str:
-    """Refuse a store with values that are not encrypted. Read some, because a listing shows damaged ones as plain."""
+async def _has_plain_values(store: Store, values: Sequence[KeyMetadata]) -> bool:
+    """Read some of the values that are not encrypted, because a listing shows damaged ones as plain."""
     plain = sorted((item for item in values if not _is_encrypted(item)), key=lambda item: item.size_bytes)
     chosen = [item for item in plain[:_SAMPLE_VALUES] if item.size_bytes <= _MAX_SAMPLE_BYTES] or plain[:1]
-    entries = await store.get([item.key for item in chosen]) if chosen else ()
-    intact = [
-        entry for entry in entries if entry and entry.value is not None and not isinstance(entry, UnreadableEntry)
-    ]
-    has_plain = not all(map(_is_encrypted, intact))
-    return _WITHOUT_PLAINTEXT if has_plain else ""
+    return PLAINTEXT in await _read_key_ids(store, chosen)
 
 
-async def _find_other_keys(store: Store, sample: Sequence[KeyMetadata], own_ids: Collection[str]) -> str:
-    """Refuse a store whose newest values all need encryption keys that this process lacks."""
+async def _find_other_keys(store: Store, sample: Sequence[KeyMetadata], known_ids: set[str]) -> set[str]:
+    """Return the ids of the keys that the newest values need, if this process has none of them."""
     small = [item for item in sample if _is_encrypted(item) and item.size_bytes <= _MAX_SAMPLE_BYTES]
     newest = sorted(small, key=lambda item: item.version)[-_SAMPLE_VALUES:]
-    entries = await store.get([item.key for item in newest]) if newest else ()
-    stored_ids = {read_key_id(entry.value) for entry in entries if entry and entry.value and _is_encrypted(entry)}
-    if not stored_ids or not stored_ids.isdisjoint(list_known_ids(own_ids)):
-        return ""
+    stored_ids = await _read_key_ids(store, newest) - {PLAINTEXT}
+    return stored_ids if stored_ids.isdisjoint(known_ids) else set()
 
-    return (
-        f"this store is encrypted with the key {', '.join(sorted(stored_ids))}, but this process has"
-        f" {', '.join(own_ids)}. Add that key to {SETTING}. Only if it is lost for good, add `{LOST}{min(stored_ids)}`"
-        " to the end instead, and do without the values and the history that need it"
-    )
+
+async def _read_key_ids(store: Store, items: Sequence[KeyMetadata]) -> set[str]:
+    """Return the ids of the keys that some values need. Damaged values do not count."""
+    entries = await store.get([item.key for item in items]) if items else ()
+    intact = (entry for entry in entries if entry and not isinstance(entry, UnreadableEntry))
+    return {_name_key(entry) for entry in intact if entry.value is not None}
 
 
 async def _sample(store: Store) -> list[KeyMetadata]:
     """Return the last keys, which include kvcore's own rows, and the first keys up to a page with an encrypted value.
 
-    Every start pays for this search, so it ends early in a large store. It can miss a few plain values among encrypted
-    ones, or the reverse. A read of such a value then says what is missing.
+    Every start pays for this search, so it ends early in a large store. It always has the `WRITER_ROWS`, which sort
+    last.
     """
     if Capability.LISTING not in store.capabilities:
         return []

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from kvcore.plugin import (
-    DEPENDENCY_ROWS,
+    WRITER_ROWS,
     Capability,
     Entry,
     KeyRange,
@@ -23,6 +23,7 @@ from kvcore.plugin import (
     UnreadableEntry,
     require,
 )
+from kvcore_store_encryption.settings import RECORD_ROWS
 lazy from kvcore_store_encryption.store import EncryptedStore
 
 _PAGE_KEYS: Final = 500
@@ -91,7 +92,7 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
 
 def _count_values(keys: Iterable[str]) -> int:
     """Count keys, except the rows that say what the store depends on, which an operator knows nothing of."""
-    return sum(not key.startswith(DEPENDENCY_ROWS) for key in keys)
+    return sum(not key.startswith(RECORD_ROWS) for key in keys)
 
 
 def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tuple[list[Mutation], dict[str, str]]:
@@ -102,7 +103,10 @@ def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tup
             continue
 
         entry = store.decode_entry(key, stored)
-        if isinstance(entry, UnreadableEntry):
+        if key.startswith(WRITER_ROWS) and isinstance(entry, UnreadableEntry) and entry.is_damaged:
+            # No request can replace this row, and it would keep its lost key on the list for ever.
+            writes.append(Mutation(key, store.encode_entry(key, Entry(stored.version, b"true"))))
+        elif isinstance(entry, UnreadableEntry):
             failures[key] = entry.reason
         elif store.get_key_id(stored) != store.current_key_id:
             write = Mutation(key, store.encode_entry(key, entry))

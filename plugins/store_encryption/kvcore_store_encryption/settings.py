@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import SHOULD_AGREE, Secret
+from kvcore.plugin import DEPENDENCY_ROWS, SHOULD_AGREE, WRITER_ROWS, Secret
 
 WRAPPER_NAME: Final = "encryption"
 PLAINTEXT: Final = "plaintext"
@@ -19,6 +19,8 @@ LOST: Final = "lost:"
 """With the id of a key after it, the entry by which an operator gives that key up. It is also the id of that entry."""
 SETTING: Final = "plugins.store_encryption.keys_file (or keys)"
 """How messages name the list of keys. Most operators keep that list in a file."""
+RECORD_ROWS: Final = (DEPENDENCY_ROWS, WRITER_ROWS)
+"""Begin the rows in which the store remembers its encryption. Their values mean nothing."""
 FORMAT: Final = b"\x01"
 """The first byte of an encrypted value. The id of its key follows."""
 KEY_ID_BYTES: Final = 4
@@ -36,7 +38,7 @@ class EncryptionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
         Meta(
             description="Encryption keys of 32 bytes in base64, separated by spaces, commas or lines. The first one"
             " encrypts, and all decrypt. The word `plaintext` in place of a key allows values that are not encrypted."
-            " `lost:` with the id of a key gives up the values that need this key."
+            " `lost:` with the id of a key gives up the values that need this key. `#` begins a comment."
         ),
     ]
 
@@ -53,7 +55,7 @@ def parse_keys(text: str) -> dict[str, bytes]:
     Raises:
         ValueError: the text is not valid. The message does not quote it.
     """
-    words = text.replace(",", " ").split()
+    words = [word for line in text.splitlines() for word in line.partition("#")[0].replace(",", " ").split()]
     if not words:
         raise ValueError(f"keys is empty: {_ADVICE}")
 

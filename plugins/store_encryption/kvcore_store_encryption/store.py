@@ -69,7 +69,7 @@ class EncryptedStore(StoreWrapper):
         self._secret = settings.keys
         self._text = settings.keys.reveal()
         self._keys = parse_keys(self._text)
-        self._accepted_ids = list(self._keys)
+        self._accepted_first_id = next(iter(self._keys))
         self._secret.check_changes(self._check_new_keys)
         self._log_keys()
 
@@ -128,7 +128,7 @@ class EncryptedStore(StoreWrapper):
         return replace(entry, is_damaged=True) if is_lost else entry
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Also let an import replace an unreadable value of the same version, which `inner` takes for a repeat."""
+        """Also let an import replace a lost value of the same version, which `inner` takes for a repeat."""
         restored = [mutation for mutation in mutations if mutation.restored and not self.limits.size_error(mutation)]
         if restored:
             await self._replace_unreadable(restored)
@@ -145,7 +145,7 @@ class EncryptedStore(StoreWrapper):
             writes = [
                 Mutation(mutation.key, self.encode_entry(mutation.key, mutation.entry))
                 for mutation, entry in zip(repeats, entries, strict=False)
-                if isinstance(entry, UnreadableEntry)
+                if isinstance(entry, UnreadableEntry) and entry.is_damaged
             ]
             if writes:
                 await self.write_if_unchanged(writes)
@@ -179,15 +179,14 @@ class EncryptedStore(StoreWrapper):
             )
 
     def _check_new_keys(self, text: str) -> None:
-        """Refuse a changed file that has none of the keys in use. It was probably overwritten by mistake."""
+        """Refuse a changed file that lacks the key of the newest values. It is outdated, or was overwritten."""
         key_ids = list(parse_keys(text))
-        in_use = set(self._accepted_ids)
-        if self._accepted_ids[0] != PLAINTEXT:  # new values are encrypted, so that word alone must not be enough
-            in_use.discard(PLAINTEXT)
-
-        if in_use.isdisjoint(list_known_ids(key_ids)):
-            raise ValueError("it has none of the keys in use: put them back, and add a new key on a line of its own")
-        self._accepted_ids = key_ids
+        if self._accepted_first_id not in list_known_ids(key_ids):
+            raise ValueError(
+                f"it lacks the key in use, {self._accepted_first_id}: put that back, and add a new key on a line of its"
+                " own"
+            )
+        self._accepted_first_id = key_ids[0]
 
     def _load_keys(self) -> dict[str, bytes]:
         """Return the encryption keys by id. Parse them again if their file has changed."""

@@ -7,7 +7,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.plugin import DEPENDENCY_ROWS, RESERVED_PREFIX, TOKENS_ROW, Entry, UnreadableEntry
+from kvcore.plugin import DEPENDENCY_ROWS, RESERVED_PREFIX, TOKENS_ROW, WRITER_ROWS, Entry, UnreadableEntry
 from kvcore_store_sqlite import rows
 from kvcore_store_sqlite.errors import DAMAGE_ERRORS, REPAIR, damaged, describe_error, unavailable
 
@@ -21,7 +21,8 @@ _MAX_KEYS: Final = 100
 def describe_key(key: bytes) -> str:
     """Return the name of a key for operators. The name itself may be damaged."""
     name = key.decode(errors="replace").replace(TOKENS_ROW, "(stored tokens)")
-    return name.replace(DEPENDENCY_ROWS, "dependency:").replace(RESERVED_PREFIX, "history:")
+    name = name.replace(DEPENDENCY_ROWS, "dependency:").replace(WRITER_ROWS, "dependency:")
+    return name.replace(RESERVED_PREFIX, "history:")
 
 
 class KnownDamage:

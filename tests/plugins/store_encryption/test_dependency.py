@@ -110,15 +110,57 @@ async def test_the_plugin_is_needed_until_the_values_are_rewritten(tmp_path: Pat
 
 
 async def test_a_store_goes_on_after_its_key_was_lost(tmp_path: Path) -> None:
-    """Only the id of the key says so, and no order of the lines. One start with that line is enough."""
+    """Only the id of the key says so, and no order of the lines. The line must stay until a rewrite."""
     async with serve(tmp_path, OLD) as http:
         await http.put("/kv/a", content=b"secret")
     for outdated in (f"{NEW} plaintext", f"plaintext {NEW}", f"{NEW} lost:00000000"):
         assert f"add `lost:{OLD_ID}`" in await start(tmp_path, outdated)
     assert await start(tmp_path, f"{NEW} lost:{OLD_ID}") == ""
+    assert f"add `lost:{OLD_ID}`" in await start(tmp_path, NEW)
 
-    async with serve(tmp_path, NEW) as http:
+    async with serve(tmp_path, f"{NEW} lost:{OLD_ID}") as http:
         assert OLD_ID in (await http.get("/kv/a")).text
+        await http.delete("/kv/a")
+        await rewrite(http, NEW_ID)
+    assert await start(tmp_path, NEW) == ""
+
+
+@pytest.mark.parametrize("first", [NEW, "plaintext"], ids=["a key", "plaintext"])
+@pytest.mark.parametrize("change", ["restart", "reload"])
+async def test_an_outdated_list_is_refused_whatever_the_sample_shows(tmp_path, monkeypatch, first, change):
+    """The one value that needs the new first line is in the middle, and the newest values have the old key again."""
+    monkeypatch.setattr("kvcore_store_encryption.dependency._PAGE_KEYS", 4)
+    async with serve(tmp_path, f"{OLD} {first}" if change == "reload" else OLD) as http:
+        for key in "abcdevwxyz":
+            await http.put(f"/kv/{key}", content=b"old")
+        if change == "reload":
+            (tmp_path / "keys").write_text(f"{first} {OLD}")
+            reload_all()
+            await http.put("/kv/m", content=b"new")
+    if change == "restart":
+        async with serve(tmp_path, f"{first} {OLD}") as http:
+            await http.put("/kv/m", content=b"new")
+    assert await start(tmp_path, f"{OLD} {first}") == ""
+
+    assert (NEW_ID if first == NEW else "add the line `plaintext`") in await start(tmp_path, OLD)
+    async with serve(tmp_path, f"{OLD} {first}") as http:
+        await rewrite(http, OLD_ID)
+    assert await start(tmp_path, OLD) == ""
+
+
+async def test_a_running_process_keeps_its_first_key_if_the_file_loses_it(tmp_path):
+    """Somebody has copied an outdated file over it."""
+    async with serve(tmp_path, f"{NEW} {OLD}") as http:
+        await http.put("/kv/a", content=b"secret")
+        (tmp_path / "keys").write_text(OLD)
+        reload_all()
+        assert (await http.get("/kv/a", headers={"Cache-Control": "no-cache"})).content == b"secret"
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_the_list_may_have_comments(line_end):
+    lines = ["# since January, for the audit", f"{NEW} # lost: none, plaintext: no", "", f"  #{OLD}"]
+    assert list(parse_keys(line_end.join(lines))) == [NEW_ID]
 
 
 async def test_plain_values_need_the_plaintext_line(tmp_path: Path) -> None:
@@ -138,9 +180,8 @@ async def test_plain_values_need_the_plaintext_line(tmp_path: Path) -> None:
 
 
 async def test_a_store_without_values_needs_no_plaintext_line(tmp_path: Path) -> None:
-    """Its record is no value, in either direction."""
-    assert await start(tmp_path, f"{NEW} plaintext") == ""
-    assert await start(tmp_path, "plaintext") == ""
+    """What it remembers is no value."""
+    assert await start(tmp_path) == ""
     assert await start(tmp_path, NEW) == ""
 
 

@@ -1,13 +1,17 @@
 """A lost encryption key costs only its values. A key that is merely missing on one node costs nothing."""
 
+import json
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
 
 from kvcore.backends.wrapper import is_damaged
 from kvcore.model import Entry, version_at
+from kvcore.node.dependencies import DependencyGuard
 from kvcore.system.secret import Secret
 from kvcore_store_encryption.settings import EncryptionSettings, parse_keys
 from kvcore_store_encryption.store import EncryptedStore
@@ -15,6 +19,7 @@ from tests.plugins.store_sqlite.damage import serve_sqlite
 from tests.plugins.store_sqlite.test_layouts import erase
 from tests.support.encrypted_nodes import new_key
 from tests.support.fakes import FakeStore
+from tests.support.tokens import hash_token
 
 LOST, NEW = new_key(), new_key()
 (NEW_ID,) = parse_keys(NEW)
@@ -27,6 +32,12 @@ KEYS = ["plain", "h/put", "h/delete", "h/batch", "h/undo/a", "h/final/a", "undo/
 def serve(folder: Path, keys: str) -> Any:
     """Run a node whose keys under `h/` have a history."""
     return serve_sqlite(folder / "kvcore.db", plugins__store_encryption__keys=keys, history__prefixes='["h/"]')
+
+
+@pytest.fixture
+def running_already(monkeypatch):
+    """Let a node with an outdated list start. It stands for one that was running when the others got a new key."""
+    monkeypatch.setattr(DependencyGuard, "find_refusals", AsyncMock(return_value=[]))
 
 
 async def fill(client: httpx.AsyncClient) -> None:
@@ -117,6 +128,7 @@ def test_a_wrong_line_for_a_lost_key_names_the_right_form(text):
 @pytest.mark.parametrize(
     "outdated", [NEW, f"{NEW} plaintext", f"plaintext {NEW}"], ids=["one key", "encryption on", "encryption off"]
 )
+@pytest.mark.usefixtures("running_already")
 async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path, outdated: str) -> None:
     """Its undo does not pass over a later deletion that it cannot read, either."""
     async with serve(tmp_path, NEW) as client:
@@ -127,8 +139,6 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
         await delete_prefix(client, "earlier/")
         for key in (f"{LONG}erased", f"{LONG}kept") * 2:
             await client.put(f"/kv/{key}", json="old")
-    async with serve(tmp_path, f"{NEW} {LOST}") as client:
-        await client.put("/kv/newest", json="lets the node start")
 
     async with serve(tmp_path, outdated) as client:
         responses = [
@@ -142,6 +152,48 @@ async def test_a_node_that_merely_lacks_a_key_discards_no_history(tmp_path: Path
     async with serve(tmp_path, f"{outdated} {LOST}") as client:
         assert (await client.get("/kv/h/put")).json() == "old"
         assert len((await client.get("/history", params={"key": f"{LONG}kept"})).json()["data"]) == 2
+
+
+@pytest.mark.usefixtures("running_already")
+async def test_a_node_that_merely_lacks_a_key_discards_no_value_and_no_result(tmp_path):
+    """The key `h/a` is older than its history, so only its value needs the key."""
+    increment = {"json": {"data": {"key": "n", "increment": 1}}, "headers": {"Idempotency-Key": "once"}}
+    async with serve_sqlite(tmp_path / "kvcore.db", plugins__store_encryption__keys=LOST) as client:
+        first = (await client.patch("/kv", **increment)).json()
+        version = (await client.put("/kv/plain", json="old")).json()["data"]["version"]
+        await client.put("/kv/h/a", json="old")
+
+    async with serve(tmp_path, NEW) as client:
+        newer = (await client.put("/kv/other", json=1)).json()["data"]["version"]
+        await client.post("/admin/restore", json={"entries": [{"key": "plain", "value": "other", "version": version}]})
+        await client.post("/admin/restore", json={"entries": [{"key": "h/a", "value": "other", "version": newer}]})
+        responses = [await erase(client, "other/"), await client.put("/kv/h/a", json="new")]
+        assert [response.json().get("type") for response in responses] == ["/problems/unreadable-value"] * 2
+        assert LOST_ID in responses[0].text
+
+    async with serve(tmp_path, f"{NEW} {LOST}") as client:
+        assert (await client.patch("/kv", **increment)).json() == first
+        assert [(await client.get(f"/kv/{key}")).json() for key in ("plain", "h/a")] == ["old", "old"]
+
+
+@pytest.mark.usefixtures("running_already")
+@pytest.mark.parametrize(("keys", "status"), [(NEW, 500), (GIVEN_UP, 200)], ids=["missing", "lost"])
+async def test_only_a_lost_key_lets_the_stored_tokens_be_reset(tmp_path, keys, status):
+    tokens = json.dumps([{"name": "root", "sha256": hash_token("root").hex(), "scopes": ["admin", "read"]}])
+
+    @asynccontextmanager
+    async def serve_admin(keys):
+        path = tmp_path / "kvcore.db"
+        async with serve_sqlite(path, plugins__store_encryption__keys=keys, auth__tokens=tokens) as client:
+            client.headers["Authorization"] = "Bearer root"
+            yield client
+
+    async with serve_admin(LOST) as client:
+        (await client.post("/admin/tokens", json={"name": "shop", "scopes": ["read"]})).raise_for_status()
+    async with serve_admin(keys) as client:
+        assert (await client.post("/admin/tokens/reset", json={})).status_code == status
+    async with serve_admin(f"{NEW} {LOST}") as client:
+        assert ("shop" in (await client.get("/admin/tokens")).text) is (status == 500)
 
 
 @pytest.mark.slow

@@ -107,8 +107,8 @@ async def test_an_error_loses_the_message_that_quotes_the_key(
         await api.service.transact(operations, idempotency_key=b"once")
 
 
-@pytest.mark.parametrize("data", [unreadable_result("SECRET"), b"\0wrappedother SECRET", b"damaged: SECRET"])
-async def test_an_unreadable_result_is_replaced_and_still_stops_a_retry(api: Api, data: bytes) -> None:
+@pytest.mark.parametrize("data", [unreadable_result("SECRET"), b"damaged: SECRET"])
+async def test_a_damaged_result_is_replaced_and_still_stops_a_retry(api: Api, data: bytes) -> None:
     """Nothing shows which keys it belongs to."""
     operations = [Patch("n", increment=1)]
     await api.service.transact(operations, idempotency_key=b"once")
@@ -118,6 +118,17 @@ async def test_an_unreadable_result_is_replaced_and_still_stops_a_retry(api: Api
     with pytest.raises(UnavailableError, match="cannot be read"):
         await api.service.transact(operations, idempotency_key=b"once")
     assert await api.values() == {"n": b"1"}
+
+
+async def test_a_result_that_needs_another_wrapper_stays_and_fails_the_erasure(api: Api) -> None:
+    """Other nodes may read it, and it may have a value that should be erased."""
+    await api.service.transact([Patch("n", increment=1)], idempotency_key=b"once")
+    api.store._results = dict.fromkeys(api.store._results, b"\0wrappedother SECRET")
+
+    problem = (await api.send("DELETE", "/admin/history", prefix="u/")).json()
+    assert problem["type"] == "/problems/unreadable-value"
+    assert "the store wrapper 'other'" in problem["detail"]
+    assert list(api.store._results.values()) == [b"\0wrappedother SECRET"]
 
 
 async def test_a_retry_of_a_deletion_still_finds_its_id(api: Api) -> None:
