@@ -36,7 +36,7 @@ _SKIP_REASONS: Final = {
 }
 _EXPLANATIONS: Final = {
     "stored": "the key has this value now",
-    "superseded": "the key keeps its newer write, and the dead letter is removed",
+    "superseded": "the key keeps its newer write, which may lack this change",
     "expired": "its TTL has ended, so it has not changed the key",
 }
 
@@ -245,9 +245,9 @@ def replay(
     Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
     newer values. The command names each dead letter, and says what has happened to its key.
 
-    A write stays a dead letter unless it is stored, or superseded by a newer write. If it is refused again, the exit
-    code is 1. If its TTL has ended, or if it is skipped because its key was or may have been deleted since, the exit
-    code is 4. --force cannot store a write while the store has a newer delete of that very key.
+    A write stays a dead letter unless it is stored. If it is refused again, the exit code is 1. If a newer write has
+    superseded it, if its TTL has ended, or if it is skipped because its key was or may have been deleted since, the
+    exit code is 4. --force cannot store a write while the store has a newer delete of that very key.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b
@@ -265,15 +265,16 @@ def replay(
 
     results, skipped = list(report.results.values()), list(report.skipped.values())
     counts = Counter[str](item.result for item in results)
-    summary = [f"replayed {count - counts['superseded']}"]
+    summary = [f"replayed {count}"]
     summary += [f"{name} {counts[name]}" for name in ("superseded", "expired", "refused", "skipped") if counts[name]]
     members = {"replayed": count, "results": results} | ({"skipped": skipped} if skipped else {})
     show(members, "\n".join([*report.describe(), ", ".join(summary)]), as_json=as_json)
 
-    if counts["expired"] or skipped:
+    kept = counts["superseded"] + counts["expired"] + counts["skipped"]
+    if kept:
         print_message(
-            "the expired and skipped writes are still dead letters: discard them. To keep a value, first save it with"
-            " `kvctl dead-letters show ID --output FILE`"
+            "the superseded, expired and skipped writes are still dead letters: discard them. To keep a value, first"
+            " save it with `kvctl dead-letters show ID --output FILE`"
         )
     if any(letter.can_force for letter in skipped):
         print_message("to store the marked writes although their keys may have been deleted, replay them with --force")
@@ -281,8 +282,8 @@ def replay(
         print_message("the refused writes are still dead letters: correct the cause and replay them, or discard them")
         raise typer.Exit(ExitCode.FAILED)
 
-    _exit_if_missing(ids, count + counts["expired"] + len(skipped))
-    if counts["expired"] or skipped:
+    _exit_if_missing(ids, count + kept)
+    if kept:
         raise typer.Exit(ExitCode.CONDITION_FAILED)
 
 

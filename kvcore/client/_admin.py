@@ -167,7 +167,7 @@ class AdminOperations:
     def dead_letters(self, limit: int = 100) -> Steps[list[DeadLetter]]:
         """Return up to `limit` (1 to 1000) dead letters without their values, oldest first.
 
-        A dead letter that a replay has refused or skipped moves to the end.
+        A dead letter that a replay has not stored moves to the end.
 
         Raises:
             UnsupportedError: the queue does not keep dead letters.
@@ -196,7 +196,7 @@ class AdminOperations:
         on_skip: Callable[[SkippedLetter], object] | None = None,
         on_result: Callable[[ReplayResult], object] | None = None,
     ) -> Steps[int]:
-        """Write dead letters again, and return how many were stored or superseded. All others stay dead letters.
+        """Write dead letters again, and return how many were stored. All others stay dead letters.
 
         `on_result` gets the result of each dead letter that exists. A write that could bring back a deleted key is
         skipped, and is also passed to `on_skip`. `force` stores those of them that have `can_force`.

@@ -188,9 +188,9 @@ class SkippedLetter(msgspec.Struct, frozen=True):
 class ReplayResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a replay has done with a dead letter.
 
-    `stored`: the key has the value now, or is deleted if the letter `is_delete`. `superseded`: the key keeps a newer
-    write. These letters are removed. A letter stays if its TTL has ended (`expired`), if it is `skipped`, or if the
-    store, a limit or a plugin has `refused` it again. `reason` has the error, or the reason for the skip.
+    `stored`: the key has the value now, or is deleted if the letter `is_delete`. Only such a letter is removed. A
+    letter stays if its key has a newer write (`superseded`), if its TTL has ended (`expired`), if it is `skipped`, or
+    if the store, a limit or a plugin has `refused` it again. `reason` has the error, or the reason for the skip.
     """
 
     id: str
@@ -202,11 +202,11 @@ class ReplayResult(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def stays(self) -> bool:
         """Whether the write is still a dead letter."""
-        return self.result not in ("stored", "superseded")
+        return self.result != "stored"
 
 
 class Replayed(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How many dead letters were stored or superseded, which were skipped, and the result of each that was found.
+    """How many dead letters were stored, which were skipped, and the result of each that was found.
 
     `remaining` has the ids for which the time of the request was not enough. Send them again.
     """

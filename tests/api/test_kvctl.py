@@ -168,9 +168,10 @@ def test_all_dead_letters_are_replayed_once(dead_letter_node: PoisonNode) -> Non
     with Client(dead_letter_node.url) as client:
         client.put("c", "newer", ack="stored")
     result = kvctl("dead-letters", "replay", "--all", *url)
-    assert result.exit_code == 0
+    assert result.exit_code == 4
     assert " c: the key keeps its newer write" in result.stdout
     assert result.stdout.endswith("\nreplayed 2, superseded 1\n")
+    assert kvctl("dead-letters", "discard", "--all", "--yes", *url).stdout == "discarded 1\n"
 
 
 def test_doctor_finds_what_is_wrong(dead_letter_node: PoisonNode, embedded: NodeProcess) -> None:

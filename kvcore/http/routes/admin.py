@@ -230,8 +230,8 @@ class DeadLetterController(AdminController):
         """Write dead letters again, and report the result of each.
 
         They do not replace newer writes. Without `force`, a dead letter that could bring back a deleted key is skipped.
-        A dead letter that is neither stored nor superseded stays, and moves to the end of the list. A request works for
-        about 8 seconds: continue while there are `remaining` ids.
+        A dead letter that is not stored stays, and moves to the end of the list. A request works for about 8 seconds:
+        continue while there are `remaining` ids.
         """
         with audit_log(grant, "replay dead letters") as audit:
             async with _deadline(node):

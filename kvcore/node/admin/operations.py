@@ -133,7 +133,7 @@ class Administration:
         return next(iter(await self._find_dead_letters([id])), None)
 
     async def replay(self, ids: Sequence[str], service: Restorer, *, caller: str = "", force: bool = False) -> Replayed:
-        """Write dead letters again for a few seconds, and remove those that are stored or superseded.
+        """Write dead letters again for a few seconds, and remove those that are stored.
 
         The others move to the end of the queue. Without `force`, skip those that could bring back a deleted key.
 

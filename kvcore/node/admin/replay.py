@@ -6,9 +6,8 @@ results, and a deletion by prefix could miss them.
 A replayed write has an old version, so it must pass the prefix fences and the purge horizon: see `Mutation.restored`.
 The node therefore checks these bounds first, and skips a put whose key was deleted since, or may have been.
 
-A letter leaves the queue only if it is stored, or if a newer write has replaced it. A delete that the store already has
-does not replace a put in this sense, and neither does the end of its TTL: only the user decides to give up such a
-value. A delete that the user replays together with the put does.
+A letter leaves the queue only if it is stored. A newer version of its key does not show that the letter is obsolete,
+because that version may have only renewed the TTL of an older value. So only the operator gives a letter up.
 """
 
 import asyncio
@@ -92,7 +91,7 @@ class Replay:
         """Write letters to the store and add their results, until the request is overdue. They stay in the queue.
 
         The newest letter of a key goes first, so that no reader sees a value which another letter replaces. The next
-        older letter is written only if neither the newest letter nor a newer value replaces it.
+        older letter is written only if the key has no newer write by then.
 
         Raises:
             UnavailableError: the store does not respond. Some letters may have been stored.
@@ -115,9 +114,7 @@ class Replay:
             for letter in page:
                 key = letter.mutation.key
                 older = waiting.pop(key)[:-1]
-                result = self.results[letter.id]
-                # What has superseded a delete may be another delete, which replaces no put.
-                if result.result == "stored" or (result.result == "superseded" and not result.is_delete):
+                if self.results[letter.id].result in ("stored", "superseded"):
                     self.results |= {other.id: _build_result(other, "superseded") for other in older}
                 elif older:
                     waiting[key] = older
@@ -127,16 +124,11 @@ class Replay:
         now = now_ms()
         puts = [letter for letter in letters if letter.mutation.entry.is_live(now)]
         deletes = [letter for letter in letters if letter.mutation.entry.value is None]
-        obstacles = {} if self._force else await self._find_obstacles(puts)
+        obstacles = await self._find_obstacles(puts)
 
         writes = {letter.id: letter.mutation for letter in (*puts, *deletes) if not obstacles.get(letter.id)}
         entries = {write.key: write.entry for write in writes.values()}
         statuses = dict(zip(writes, await self._service.restore(entries, caller=self._caller), strict=True))
-
-        # The store does not say whether the newer entry that it keeps is a value or a delete.
-        newer = {id_ for id_, each in statuses.items() if isinstance(each, RestoreStatus) and each.status == "newer"}
-        with outcome_unknown_if(may_have_applied=True):
-            obstacles |= await self._find_obstacles([put for put in puts if put.id in newer])
 
         for letter in letters:
             outcome = obstacles.get(letter.id) or statuses.get(letter.id)
@@ -169,7 +161,7 @@ class Replay:
         await self._transact(
             Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, deadline_s=HEAVY_TRANSACTION_DEADLINE_S), decide
         )
-        return [_check_put(put, snapshots[-1]) for put in puts]
+        return [_check_put(put, snapshots[-1], force=self._force) for put in puts]
 
 
 async def _split_on_refusal(failure: FailedCall[DeadLetter]) -> Sequence[_Obstacle] | Resend:
@@ -186,7 +178,7 @@ def _is_outage(error: KvcoreError) -> bool:
     )
 
 
-def _check_put(letter: DeadLetter, snapshot: Snapshot) -> SkippedLetter | None:
+def _check_put(letter: DeadLetter, snapshot: Snapshot, *, force: bool) -> SkippedLetter | None:
     put, now = letter.mutation, now_ms()
     current = snapshot.entries.get(put.key)
     if current and not current.is_live(now) and version_stamp(current.version) > version_stamp(put.version):
@@ -194,7 +186,7 @@ def _check_put(letter: DeadLetter, snapshot: Snapshot) -> SkippedLetter | None:
 
     fences = [snapshot.prefix_fences.get(put.key, ZERO)]
     result = evaluate_mutation(replace(put, restored=False), current, now, fences, snapshot.purge_horizon)
-    if result.stopped_by is None:
+    if force or result.stopped_by is None:
         return None
     reason: SkipReason = "deleted" if result.stopped_by == "prefix_fence" else "too-old"
     return SkippedLetter(letter.id, put.key, reason, can_force=True)

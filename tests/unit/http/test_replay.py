@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from kvcore.backends.operations import Write
+from kvcore.backends.operations import Patch, Write
 from kvcore.backends.queue import DeadLetter
 from kvcore.errors import DamagedStoreError, KvcoreError, OverloadedError, RejectedByStoreError, UnavailableError
-from kvcore.model import ZERO, Entry, Mutation
+from kvcore.model import MAX_TTL_S, ZERO, Entry, Mutation
 from kvcore.node.admin.operations import Administration
 from kvcore.node.writes.backlog import Backlog
 from tests.unit.http.test_deleted_keys import add_letter
@@ -51,7 +51,7 @@ async def replay(api: Api, ids: Sequence[str], *, force: bool = False) -> list[s
     response = await api.send("POST", "/admin/dead-letters/replay", ids=ids, force=force)
     data = response.raise_for_status().json()["data"]
     assert [item["id"] for item in data["results"]] == list(ids)
-    assert data["replayed"] == sum(item["result"] in ("stored", "superseded") for item in data["results"])
+    assert data["replayed"] == sum(item["result"] == "stored" for item in data["results"])
     return [f"{item['result']} {item.get('reason', '')}".strip() for item in data["results"]]
 
 
@@ -63,7 +63,7 @@ async def list_letters(api: Api) -> dict[str, str]:
 
 @pytest.mark.parametrize("prefix", ["plain/", "h/"])
 async def test_each_letter_has_its_own_result(api: Api, prefix: str) -> None:
-    """Only stored and superseded letters leave. A put that has expired does not change its key."""
+    """Only stored letters leave. A put that has expired does not change its key."""
     await api.put(f"{prefix}doomed", f"{prefix}expired")
     ids = [add_letter(api, f"{prefix}{name}") for name in ("good", "replaced", "deleted")]
     ids += [add_letter(api, f"{prefix}bad", b"13"), add_letter(api, f"{prefix}doomed", None)]
@@ -84,6 +84,7 @@ async def test_each_letter_has_its_own_result(api: Api, prefix: str) -> None:
     assert bad.endswith("unlucky")
     assert await api.values() == {f"{prefix}good": b"7", f"{prefix}replaced": b"1", f"{prefix}expired": b"1"}
     assert await list_letters(api) == {
+        f"{prefix}replaced": "refused",
         f"{prefix}deleted": "refused",
         f"{prefix}bad": bad.removeprefix("refused "),
         f"{prefix}expired": "refused",
@@ -117,7 +118,19 @@ async def test_a_letter_stays_if_its_key_is_deleted_during_the_replay(api: Api) 
         return await restore(*arguments, **options)
 
     with patch.object(type(api.service), "restore", staticmethod(delete_and_restore)):
-        assert await replay(api, ids) == ["skipped deleted"]
+        assert await replay(api, ids) == ["superseded"]
+    assert list(await list_letters(api)) == ["a"]
+
+
+async def test_a_letter_stays_if_only_the_ttl_of_the_older_value_was_renewed(api: Api) -> None:
+    """The key has a newer version then, but not the value that a client was promised."""
+    await api.put("a")
+    ids = [add_letter(api, "a")]
+    await api.service.transact([Patch("a", ttl_s=MAX_TTL_S)])
+
+    assert await replay(api, ids) == ["superseded"]
+    assert await api.values() == {"a": b"1"}
+    assert list(await list_letters(api)) == ["a"]
 
 
 async def test_a_letter_that_is_not_stored_replaces_no_older_letter(api: Api) -> None:
@@ -125,7 +138,7 @@ async def test_a_letter_that_is_not_stored_replaces_no_older_letter(api: Api) ->
     ids = [add_letter(api, "a"), add_expired_letter(api, "a"), add_letter(api, "b"), add_letter(api, "b", None)]
     await api.service.write([Write("b")], ack="stored")
 
-    assert await replay(api, ids) == ["stored", "expired", "skipped deleted", "superseded"]
+    assert await replay(api, ids) == ["stored", "expired", "superseded", "superseded"]
 
 
 async def test_a_result_says_that_its_letter_has_deleted_the_key(api: Api) -> None:
