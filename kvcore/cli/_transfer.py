@@ -193,6 +193,17 @@ def import_keys(
         ),
     ] = False,
     prefix: Annotated[str, prefix_flag("Put this text before each key.")] = "",
+    format_: Annotated[
+        Literal["consul", "etcd", "plain"] | None,
+        typer.Option("--format", help="Decode the base64 of Consul or etcd, or take the values as they are."),
+    ] = None,
+    database: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Skip the entries of FILE that name another database or namespace."),
+    ] = None,
+    empty_values: Annotated[
+        bool, typer.Option("--empty-values", help="Import a file of etcd although its first keys have no values.")
+    ] = False,
     media_type: Annotated[
         Literal["application/octet-stream", "application/json", "text/plain"],
         typer.Option(help="The media type of base64 values from etcd, Consul and Cloudflare."),
@@ -222,6 +233,7 @@ def import_keys(
 
     FILE is an export of kvctl, `etcdctl get --prefix "" -w json` or `consul kv export`, or any JSON array or JSON lines
     with the members "key" and "value", and optionally "ttl" or "expires_at". It may be compressed with gzip or zstd.
+    If a program has filtered the output of etcd or Consul, name its --format.
     Expired keys are skipped. Entries that cannot be imported are kept in a file with the reasons, which can be imported
     later. The exit code is then 1, as it is for a file that is cut off or says that it is incomplete.
 
@@ -236,12 +248,23 @@ def import_keys(
     kvctl import redis://127.0.0.1:6379/0 --match 'session:*' --dry-run
     kvctl import redis://127.0.0.1:6379/0 --raw --prefix redis/0/
     """
-    options = ImportOptions(prefix=prefix, keep_versions=keep_versions, overwrite=overwrite, media_type=media_type)
+    options = ImportOptions(
+        prefix=prefix,
+        keep_versions=keep_versions,
+        overwrite=overwrite,
+        media_type=media_type,
+        format=format_,
+        database=database,
+        empty_values=empty_values,
+    )
     if _URL.match(file):
         has_media_type = media_type != "application/octet-stream"
         refuse_options(
             "it works only for a file",
             keep_versions=keep_versions,
+            format=format_,
+            database=database,
+            empty_values=empty_values,
             media_type=has_media_type,
             failed=failed,
             resume=resume,
@@ -464,8 +487,5 @@ def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
         + "".join(f" {count:,} {text}," for text, count in rare_counts.items() if count)
         + f" {summary.failed:,} failed"
         + "".join(f"; dropped {feature}: {count:,}" for feature, count in summary.dropped.items())
-        + "".join(
-            f"; recognized the format of {program}, and decoded values from base64: {count:,}"
-            for program, count in summary.decoded.items()
-        )
+        + "".join(f"; decoded values of {program} from base64: {count:,}" for program, count in summary.decoded.items())
     )

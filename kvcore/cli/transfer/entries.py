@@ -2,14 +2,14 @@
 
 A JSON value is copied into the line as it was written, so numbers keep all digits. All other values are in base64.
 
-etcd and Consul also use base64. Their entries are recognized by the members that they always have. Sources:
-`etcdctl get -w json` of etcd 3.5, `command/kv/impexp` and `api/kv.go` of Consul, and `kv/namespaces/bulk.ts` of
-Cloudflare's SDK.
+etcd and Consul also use base64, and `formats` decides whether an entry is theirs. Sources: `etcdctl get -w json` of
+etcd 3.5, `command/kv/impexp` and `api/kv.go` of Consul, and `kv/namespaces/bulk.ts` of Cloudflare's SDK.
 
 A member that may change a value or its lifetime is applied or refused. Only other members, such as `id`, are dropped.
 """
 
 import re
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final
 
@@ -17,6 +17,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 from msgspec.structs import replace
 
+from kvcore.cli.transfer.reader import Format
 from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON, MAX_TTL_S
@@ -35,7 +36,7 @@ class ImportItem(msgspec.Struct, frozen=True, gc=False):
 
     `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "flags". With
     `has_ttl`, the source has a duration, and `expires_at` was computed from it. `decoded_as` names the program, such
-    as "Consul", whose format was recognized and says that the value is base64.
+    as "Consul", whose format says that the value is base64.
     """
 
     key: str
@@ -63,10 +64,10 @@ class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     expires_at: _Time | None = None
 
 
-_ETCD_REVISIONS: Final = frozenset(("create_revision", "mod_revision"))
-_CONSUL_MEMBERS: Final = frozenset(
-    ("key", "value", "flags", "createindex", "modifyindex", "lockindex", "session", "namespace", "partition")
-)
+_ETCD_METADATA: Final = ("create_revision", "mod_revision", "version")
+_CONSUL_METADATA: Final = ("createindex", "modifyindex", "lockindex", "namespace", "partition")
+_ENCODING_MEMBERS: Final = frozenset(("media_type", "base64", "value_base64"))
+"""An entry with one of these members says itself whether its value is base64."""
 _LIFETIME: Final = re.compile(
     r"(?<![a-z])p?ttl|ttl(?![a-z])|expir|exp_?time|life_?time|time_?to_?live|max_?age|timeout|deadline|valid_?(until|to)|not_?after"
     r"|^(exp|p?x|ex|[ep]xat|lease(_?id)?)$"
@@ -77,7 +78,6 @@ _MEANING: Final = re.compile(
 )
 """These two match the names, in snake case, that programs give to members which an import must not drop."""
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|[- ]")
-_NUMBER_OR_NULL: Final = re.compile(rb'"?[0-9.]+"?|null')
 _UNSET_VALUES: Final = (b"null", b"false", b'""')
 _PLAIN_VALUES: Final = (b"0", b'"utf-8"', b'"utf8"', b'"json"', b'"application/json"', b'"none"')
 """With these values, a member that `_MEANING` matches changes nothing. SQL databases write 0 for false."""
@@ -123,7 +123,9 @@ def decode_line(line: bytes) -> tuple[str, Value]:
     return item.key, value
 
 
-def parse_item(entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0) -> ImportItem | None:
+def parse_item(
+    entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0, format_: Format = "plain"
+) -> ImportItem | None:
     """Return the key in an entry, or None for a folder of Consul.
 
     Bytes from other programs have no media type, so they get `media_type`. A TTL begins at the Unix time `now_s`.
@@ -133,10 +135,10 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM, now_s: float = 0.0) -
     """
     try:
         data = entry.encode()
-        try:
-            return _line_to_item(_decode(data))
-        except msgspec.ValidationError:
-            return _parse_other_object(_decode_members(data), media_type, now_s)
+        if format_ == "plain":
+            with suppress(msgspec.ValidationError):
+                return _line_to_item(_decode(data))
+        return _parse_other_object(_decode_members(data), media_type, now_s, format_)
     except UnicodeError:
         raise RequestError(NOT_UTF8) from None
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -159,25 +161,9 @@ def read_members(entry: str) -> Members:
         return {}
 
 
-def is_from_etcd(members: Members) -> bool:
-    """Return True if members, whose names are in lower case, are those of a key of etcd."""
-    return "key" in members and not _ETCD_REVISIONS.isdisjoint(members)
-
-
-def may_be_from_consul(members: Members) -> bool:
-    """Return True if Consul would import these members. Its own export always has `flags` too.
-
-    Other programs have `flags` as well, as memcached does, so an unknown member rules Consul out, and so do flags that
-    are no number.
-    """
-    has_number = _NUMBER_OR_NULL.fullmatch(members.get("flags", b"0")) is not None
-    return has_number and has_text(members) and members.keys() <= _CONSUL_MEMBERS
-
-
 def has_text(members: Members) -> bool:
     """Return True if the value is a string or null, and no member says whether that string is base64."""
-    is_marked = "media_type" in members or "base64" in members or is_from_etcd(members)
-    return "key" in members and bytes(members.get("value", b"")).startswith((b'"', b"null")) and not is_marked
+    return bytes(members.get("value", b"")).startswith((b'"', b"null")) and _ENCODING_MEMBERS.isdisjoint(members)
 
 
 def _line_to_item(line: ExportLine) -> ImportItem:
@@ -197,17 +183,18 @@ def _line_to_item(line: ExportLine) -> ImportItem:
     return ImportItem(line.key, value, media_type, line.version or None, line.expires_at)
 
 
-def _parse_other_object(members: Members, media_type: str, now_s: float) -> ImportItem | None:
+def _parse_other_object(members: Members, media_type: str, now_s: float, format_: Format) -> ImportItem | None:
     """Return the key in an object that is not a line of an export. Each step removes the members that it has used."""
     if "op" in members:
         raise RequestError("this has the member 'op', so it is an operation. To run operations, use `kvctl batch`")
 
     lower = _to_lower_case(members)  # the API of Consul writes "Key", not "key"
-    if is_from_etcd(lower):
-        return _apply_other_members(_take_etcd_item(lower, media_type), lower, now_s)
-    if "flags" in lower and may_be_from_consul(lower):
-        return _parse_consul_item(lower, media_type)
-    return _apply_other_members(_take_item(members, media_type), members, now_s)
+    is_marked = format_ == "consul" and not _ENCODING_MEMBERS.isdisjoint(lower)
+    if format_ == "plain" or is_marked or "key" not in lower:
+        return _apply_other_members(_take_item(members, media_type), members, now_s)
+
+    item = _take_etcd_item(lower, media_type) if format_ == "etcd" else _take_consul_item(lower, media_type)
+    return item and _apply_other_members(item, lower, now_s)
 
 
 def _to_lower_case(members: Members) -> Members:
@@ -223,17 +210,24 @@ def _take(members: Members, name: str, type_: Any) -> Any:
         raise RequestError(f"the member {name!r} {problem}") from None
 
 
+def _take_base64(members: Members, name: str) -> bytes:
+    try:
+        return _take(members, name, bytes) or b""
+    except RequestError:
+        raise RequestError(f"the {name} is not base64. If it is decoded already, use --format plain") from None
+
+
 def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
     """Return the key of etcd. etcd leaves out empty members, and its gRPC gateway writes numbers as text."""
-    key = _take(members, "key", bytes) or b""
-    value = _take(members, "value", bytes) or b""
+    key = _take_base64(members, "key")
+    value = _take_base64(members, "value")
     if _take(members, "lease", int | str) not in (None, 0, "0"):
         raise RequestError(
             "the key has a lease, and etcd does not export when that ends. Replace the member 'lease' by a 'ttl' in"
             " seconds, or remove it if the key should never expire"
         )
 
-    for name in (*_ETCD_REVISIONS, "version"):
+    for name in _ETCD_METADATA:
         members.pop(name, None)
     try:
         return ImportItem(key.decode(), value, media_type, decoded_as="etcd")
@@ -241,18 +235,20 @@ def _take_etcd_item(members: Members, media_type: str) -> ImportItem:
         raise RequestError("the name of a key must be UTF-8") from None
 
 
-def _parse_consul_item(members: Members, media_type: str) -> ImportItem | None:
+def _take_consul_item(members: Members, media_type: str) -> ImportItem | None:
+    if "value" not in members:
+        raise RequestError("the member 'value' is missing")
     key = _take(members, "key", str) or ""
+    value = _take_base64(members, "value")
     flags = _take(members, "flags", int)
-    try:
-        value = _take(members, "value", bytes) or b""
-    except RequestError:
-        raise RequestError("the value is not base64, which it must be in a file of Consul (with 'flags')") from None
 
     if key.endswith("/") and not value:
         return None
     if _take(members, "session", str):
         raise RequestError("the key may end with its session. Remove the member 'Session' if it should never expire")
+
+    for name in _CONSUL_METADATA:
+        members.pop(name, None)
     return ImportItem(key, value, media_type, dropped=("flags",) if flags else (), decoded_as="Consul")
 
 
@@ -297,7 +293,7 @@ def _apply_other_members(item: ImportItem, members: Members, now_s: float) -> Im
                 " bytes as 'value_base64' with a 'media_type'"
             )
 
-    return replace(item, dropped=tuple(f"members {name[:40]!r}" for name in members))
+    return replace(item, dropped=(*item.dropped, *(f"members {name[:40]!r}" for name in members)))
 
 
 def _apply_expiry(item: ImportItem, members: Members, now_s: float) -> ImportItem:

@@ -1,93 +1,122 @@
-"""What an entry means if only its neighbours can tell. The first entries of a file decide that.
+"""Decides in which format each entry of a file is, and refuses a file that is unclear.
 
-The values of etcd and Consul are base64, but no member says so, and words such as "test" are valid base64 too. So an
-import decodes a file only if it has the form that these programs write. If a program such as jq has changed that form,
-the file must also decode to text, which words rarely do. Any other file with their members is refused.
+The values of etcd and Consul are base64, but no member says so, and words such as "test" are valid base64 too. So the
+content of a value never decides. The user names the format, unless the file is as these programs write it.
 """
 
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.cli.transfer.entries import Members, has_text, is_from_etcd, may_be_from_consul, read_members
-from kvcore.cli.transfer.reader import Record, Source, read_records
+from kvcore.cli.transfer.entries import Members, has_text, read_members
+from kvcore.cli.transfer.reader import Format, Record, Source
 from kvcore.errors import SettingsError
-from kvcore.wire.decoding import json_decoder
 
 _FIRST_RECORDS: Final = 1000
 _FIRST_CHARS: Final = 2 << 20
 
 _KEYS_ONLY: Final = (
     "the first keys of etcd have no value, as after `etcdctl get --keys-only`. Export them without that option. If the"
-    " values really are empty, pass the file through `jq '.kvs[].value //= \"\"'`"
+    " values really are empty, add --empty-values"
 )
-_UNLIKE_CONSUL: Final = (
-    "the other entries are from Consul, whose values are base64, but this one has a member that Consul does not know."
-    " Remove that member, or say what the value is with the member 'base64'"
-)
-_UNCLEAR_FLAGS: Final = (
-    "the member 'flags' may mean that the value is base64, but this file is not as `consul kv export` writes it. Add"
-    " \"base64\": true or false to each entry, as `jq -c '.base64 = false'` does, or `'.[].base64 = false'` for an array"
-)
-_UNCLEAR_REVISIONS: Final = (
-    "the member 'create_revision' or 'mod_revision' may mean that the key and the value are base64, but this file is not"
-    " as `etcdctl get -w json` writes it. Import that output, or remove these members if nothing is base64"
-)
+UNCLEAR: Final = {
+    "consul": (
+        "it is unclear whether the values are base64, because some entries have Consul's member 'flags', but the file"
+        " is not as Consul writes it. Add --format consul to decode them, or --format plain to store them as they are"
+    ),
+    "etcd": (
+        "it is unclear whether the keys and values are base64, because the file has parts of etcd's output, such as"
+        " 'mod_revision', but is not as `etcdctl get -w json` writes it. Add --format etcd to decode them, or --format"
+        " plain to store them as they are"
+    ),
+}
 _CONSUL_START: Final = '{\n\t\t"key": '
+_NUMBER_OR_NULL: Final = re.compile(rb'"?[0-9.]+"?|null')
 
 
-def read_settled_records(source: Source) -> Iterator[Record]:
-    """Return the records of a file, each with all that it needs to be understood alone, as in a file of failed entries.
+class FormatChooser:
+    """Gives the records of one file their formats. The arguments are the options of the import."""
 
-    Raises:
-        SettingsError: the file lacks its values, or it is unclear whether they are base64.
-    """
-    records = read_records(source)
-    first = _read_first(records)
-    entries = [read_members(record.text) for record in first]
-    records = chain(iter(first), records)  # an iterator lets go of its list at the end
+    def __init__(self, source: Source, format_: Format | None, database: str | None, *, empty_values: bool) -> None:
+        self._source = source
+        self._format = format_
+        self._allows_empty_values = empty_values
+        self._names_database = database is not None
+        self._database = database
+        self._writer: Format | None = None  # the program whose untouched output the file is
 
-    # etcd leaves out an empty value, so a single entry looks the same with and without --keys-only.
-    from_etcd = [members for members in entries if is_from_etcd(members)]
-    if from_etcd and not any("value" in members for members in from_etcd):
-        raise SettingsError(_KEYS_ONLY)
-    if source.form != "etcd" and not _decode_to_text(from_etcd, ("key", "value")):
-        raise SettingsError(f"entry {first[entries.index(from_etcd[0])].number}: {_UNCLEAR_REVISIONS}")
+    def choose(self, records: Iterator[Record]) -> Iterator[Record]:
+        """Return the records to import. The first ones are checked together, so that an unclear file writes nothing.
 
-    # Without `flags`, an entry of Consul looks like any other key with a text.
-    texts = [members for members in entries if has_text(members)]
-    flagged = [members for members in texts if "flags" in members and may_be_from_consul(members)]
-    if not flagged:
-        return map(_refuse_flags, records)
+        Raises:
+            SettingsError: the format is unclear, the file lacks its values, or its keys are from several databases.
+        """
+        first = _read_first(records)
+        entries = [(record, read_members(record.text)) for record in first if record.format is None]
+        self._writer = self._find_writer(*entries[0]) if entries else None
+        self._check_values([members for _, members in entries if "key" in members])
 
-    record = first[entries.index(flagged[0])]
-    has_order = source.form == "array" and list(flagged[0])[:3] == ["key", "flags", "value"]
-    is_export = has_order and (record.text.startswith(_CONSUL_START) or _decode_to_text(flagged, ("value",)))
-    is_from_api = "lockindex" in flagged[0]
-    if 2 * len(flagged) < len(texts) or not (is_export or is_from_api):
-        raise SettingsError(f"entry {record.number}: {_UNCLEAR_FLAGS}")
-    return map(_add_flags, records)
+        first = list(filter(None, map(self._choose_format, first)))
+        for record in first:
+            if record.problem in UNCLEAR.values():
+                raise SettingsError(f"entry {record.number}: {record.problem}")
+        return chain(iter(first), filter(None, map(self._choose_format, records)))  # `iter` frees the list at its end
+
+    def _find_writer(self, record: Record, members: Members) -> Format | None:
+        if self._source.form == "etcd":
+            return "etcd"
+
+        is_export = self._source.form == "array" and record.text.startswith(_CONSUL_START)
+        is_from_api = "lockindex" in members
+        return "consul" if _resembles(members) == "consul" and (is_export or is_from_api) else None
+
+    def _check_values(self, entries: list[Members]) -> None:
+        # etcd leaves out an empty value, so a single entry looks the same with and without --keys-only.
+        has_value = any(bytes(members.get("value", b"null")) != b"null" for members in entries)
+        if (self._format or self._writer) == "etcd" and entries and not (has_value or self._allows_empty_values):
+            raise SettingsError(_KEYS_ONLY)
+
+    def _choose_format(self, record: Record) -> Record | None:
+        """Return a record with its format or its problem, or None if it belongs to a database that is not wanted."""
+        members = read_members(record.text)
+        format_ = self._format or record.format
+        if not self._is_wanted(record, members, format_ or self._writer):
+            return None
+
+        if self._format and record.problem in UNCLEAR.values():  # a failed entry, whose format the user names now
+            record = replace(record, problem="")
+        if format_ is None and "key" in members and not record.problem:
+            format_ = _resembles(members)
+            if format_ != self._writer:
+                return replace(record, problem=UNCLEAR[self._writer or format_ or ""])
+        return record if format_ is None else replace(record, format=format_)
+
+    def _is_wanted(self, record: Record, members: Members, format_: Format | None) -> bool:
+        """Keys of different databases can have the same name, and only the last of them would be kept."""
+        member = members.get("namespace") if format_ == "consul" else members.get("db") or members.get("database")
+        if member is None:
+            return True
+
+        database = bytes(member).decode(errors="replace").strip('"')
+        if self._database is None:
+            self._database = database
+        if database != self._database and not self._names_database:
+            raise SettingsError(
+                f"entry {record.number} is from the database {database[:40]!r}, and earlier entries are from"
+                f" {self._database[:40]!r}. Import each database with --database and a --prefix of its own"
+            )
+        return database == self._database
 
 
-def check_again(record: Record, reason: str) -> Record:
-    """Return an entry that has failed for `reason`, with its problem if its former neighbours still make it unclear."""
-    if reason == _UNCLEAR_FLAGS:
-        return _refuse_flags(record)
-    return _add_flags(record) if reason == _UNLIKE_CONSUL else record
-
-
-def _decode_to_text(entries: Iterable[Members], names: tuple[str, ...]) -> bool:
-    """Return True if these members of all entries are missing, null, or the base64 of UTF-8."""
-    decode = json_decoder(bytes | None).decode
-    try:
-        for members in entries:
-            for name in names:
-                (decode(members.get(name, b"null")) or b"").decode()
-    except ValueError:
-        return False
-    return True
+def _resembles(members: Members) -> Format | None:
+    """Return the program whose members an entry has. Other programs have them too, as memcached has `flags`."""
+    if "create_revision" in members or "mod_revision" in members:
+        return "etcd"
+    has_flags = "flags" in members and _NUMBER_OR_NULL.fullmatch(members["flags"])
+    return "consul" if has_flags and has_text(members) else None
 
 
 def _read_first(records: Iterator[Record]) -> list[Record]:
@@ -99,19 +128,3 @@ def _read_first(records: Iterator[Record]) -> list[Record]:
         if len(first) == _FIRST_RECORDS or (chars > _FIRST_CHARS and len(first) > 1):
             break
     return first
-
-
-def _add_flags(record: Record) -> Record:
-    members = read_members(record.text)
-    if not has_text(members):
-        return record
-    if not may_be_from_consul(members):
-        return replace(record, problem=_UNLIKE_CONSUL)
-    return record if "flags" in members else replace(record, text='{"flags": 0, ' + record.text.removeprefix("{"))
-
-
-def _refuse_flags(record: Record) -> Record:
-    if '"flags"' not in record.text:  # spares nearly all entries a second parsing
-        return record
-    members = read_members(record.text)
-    return replace(record, problem=_UNCLEAR_FLAGS) if "flags" in members and may_be_from_consul(members) else record

@@ -20,8 +20,8 @@ import msgspec
 from kvcore.cli._output import print_message
 from kvcore.cli.files import fsync_path, is_stream, open_to_append, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, NoEntryError, parse_item
-from kvcore.cli.transfer.formats import check_again, read_settled_records
-from kvcore.cli.transfer.reader import Record, Source
+from kvcore.cli.transfer.formats import UNCLEAR, FormatChooser
+from kvcore.cli.transfer.reader import Format, Record, Source, read_records
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.cli.transfer.writer import BatchWriter, Result
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, without_frames
@@ -32,10 +32,7 @@ _MAX_BATCH_CHARS: Final = 2 << 20
 _MAX_CONCURRENT_BATCHES: Final = 3
 _MAX_INVALID_FIRST_BATCHES: Final = 3
 _MAX_DROPPED_KINDS: Final = 10
-_FORMS: Final = (
-    'An import needs JSON lines or a JSON array of objects such as {"key": "tea", "value": 3}. To convert an object'
-    " that maps keys to values, use `jq to_entries`"
-)
+_FORMS: Final = 'An import needs JSON lines or a JSON array of objects such as {"key": "tea", "value": 3}'
 
 type Batch[Origin] = list[tuple[Origin, ImportItem | Result]]
 """Records of a file or names in Redis, each with the item to send, or with its result if there is nothing to send."""
@@ -48,6 +45,9 @@ class ImportOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     keep_versions: bool = False
     overwrite: bool = False
     media_type: str = OCTET_STREAM
+    format: Format | None = None
+    database: str | None = None
+    empty_values: bool = False
 
 
 class SkipCounts(msgspec.Struct, kw_only=True):
@@ -64,7 +64,7 @@ class ImportSummary(msgspec.Struct, kw_only=True):
 
     `written` includes the `unchanged` entries, whose keys had that value already. `bytes` is the size of the written
     keys and values. `dropped` counts what kvcore cannot store, such as Consul's flags. `decoded` counts the values
-    that were taken for base64, by the program whose format was recognized. `seconds` covers only this run. The other
+    that were decoded from base64, by the program whose format they had. `seconds` covers only this run. The other
     fields include the interrupted runs before it.
     """
 
@@ -259,9 +259,13 @@ class Importer:
 
     def _batches(self) -> Iterator[Batch[Record]]:
         """Yield the entries that were not imported before."""
+        options = self._options
+        chooser = FormatChooser(self._source, options.format, options.database, empty_values=options.empty_values)
+        records = chooser.choose(map(_unwrap_failed_entry, read_records(self._source)))
+
         batch: Batch[Record] = []
         chars = 0
-        for record in islice(read_settled_records(self._source), self._resume_offset, None):
+        for record in islice(records, self._resume_offset, None):
             if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
                 yield batch
                 batch = []
@@ -275,9 +279,6 @@ class Importer:
 
     def _prepare(self, record: Record) -> tuple[Record, ImportItem | Result]:
         """Return a record with the item to write, or with its final result if it is invalid or has expired."""
-        # The file of failed entries from an earlier import wraps each entry together with its reason.
-        if record.text.startswith('{"failed_line"'):
-            record = _unwrap_failed_entry(record)
         if self._options.prefix:  # it replaces the prefix of the earlier import, so repeating --prefix adds it once
             record = msgspec.structs.replace(record, prefix=self._options.prefix)
         if record.problem:
@@ -285,7 +286,7 @@ class Importer:
 
         now_s = self._now_s()
         try:
-            item = parse_item(record.text, self._options.media_type, now_s)
+            item = parse_item(record.text, self._options.media_type, now_s, record.format or "plain")
         except RequestError as error:
             return record, without_frames(error)
 
@@ -365,18 +366,25 @@ class FailedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str
     line: str
     prefix: str = ""
+    format: Format | None = None
 
 
 def _encode_failed_entry(record: Record, reason: str) -> bytes:
-    failed = msgspec.to_builtins(FailedEntry(record.number, reason, record.text, record.prefix))
+    failed = msgspec.to_builtins(FailedEntry(record.number, reason, record.text, record.prefix, record.format))
     # Surrogate escapes, which stand for invalid bytes, become escapes of JSON.
     return json.dumps(failed, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
 
 def _unwrap_failed_entry(record: Record) -> Record:
-    """Return the entry that a line of a file of failed entries contains."""
+    """Return the entry that a line of a file of failed entries contains. Return any other record as it is."""
+    if not record.text.startswith('{"failed_line"'):
+        return record
+
     try:
         failed = msgspec.convert(json.loads(record.text), FailedEntry)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         return Record(record.number, record.text, str(error))
-    return check_again(Record(failed.failed_line, failed.line, prefix=failed.prefix), failed.reason)
+
+    # Without its former neighbours, an unclear entry could look plain.
+    problem = failed.reason if failed.reason in UNCLEAR.values() else ""
+    return Record(failed.failed_line, failed.line, problem, failed.prefix, failed.format)

@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import IO, Any, Final, Literal, Self, cast
 
 import msgspec
-from msgspec.structs import replace
 
 from kvcore.cli.files import is_stream, open_stdin
 from kvcore.errors import SettingsError
@@ -35,7 +34,6 @@ _SEPARATORS: Final = re.compile(f"[{_SPACE},]*")
 _MAX_DEPTH: Final = 100_000
 """Far more levels than a node takes, and few enough to remember their brackets."""
 _MORE_KEYS: Final = "etcd has more keys than the file: export them again, without --limit and --count-only"
-_NO_REVISION: Final = "this key of etcd lacks the member 'mod_revision', so it is unclear whether it is still base64"
 _MORE_DATA: Final = "there is more data after the end of the array, which was not read"
 _TRUNCATED: Final = "cut off, or not valid JSON; the rest of the file was not read"
 
@@ -61,6 +59,7 @@ _UNTIL_BRACKET: Final = re.compile(rf"(?:{_FLAT}|\[(?:{_FLAT})*+\]|\{{(?:{_FLAT}
 _CLOSING_BRACKETS: Final = {"{": "}", "[": "]"}
 _decoder: Final = json.JSONDecoder()
 
+Format = Literal["consul", "etcd", "plain"]
 type TextStream = io.TextIOWrapper[Any]
 
 
@@ -68,13 +67,14 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """An entry as it is in the file. `number` counts lines, or the elements of an array, from 1.
 
     `problem` says why the entry could not be read completely. Bytes that are not UTF-8 are in `text` as surrogate
-    escapes (PEP 383). An import puts `prefix` before the key.
+    escapes (PEP 383). An import puts `prefix` before the key. Without a `format`, the entry is plain.
     """
 
     number: int
     text: str
     problem: str = ""
     prefix: str = ""
+    format: Format | None = None
 
 
 class Source:
@@ -169,8 +169,7 @@ def _read_any_format(source: Source) -> Iterator[Record]:
         yield from _read_array(source, _ARRAY)
     elif _ETCD.match(start):
         source.form = "etcd"
-        for record in _read_array(source, _ETCD):
-            yield record if record.problem or '_revision"' in record.text else replace(record, problem=_NO_REVISION)
+        yield from _read_array(source, _ETCD)
     elif _INDENTED.match(start):
         yield from _read_elements(source, "", in_array=False)
     else:

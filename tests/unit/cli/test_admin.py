@@ -116,13 +116,13 @@ def test_a_replay_names_every_letter_and_counts_only_the_stored_ones(node: FakeN
         {"id": "4", "key": "d", "result": "expired"},
         {"id": "5", "key": "e", "result": "skipped", "reason": "deleted"},
     ]
-    node.respond_with(data_response({"replayed": 3, "results": results, "skipped": results[4:]}))
+    node.respond_with(data_response({"replayed": 2, "results": results, "skipped": results[4:]}))
     result = kvctl("dead-letters", "replay", *"123456")
 
     assert result.stdout.splitlines() == [
         "stored 1 a: the key has this value now",
         "stored 2 b: the key is deleted now",
-        "superseded 3 c: the key keeps its newer write, and the dead letter is removed",
+        "superseded 3 c: the key keeps its newer write, which may lack this change",
         "expired 4 d: its TTL has ended, so it has not changed the key",
         "skipped 5 e: the key was deleted since",
         "missing 6: it may have been replayed or discarded before",
@@ -132,8 +132,9 @@ def test_a_replay_names_every_letter_and_counts_only_the_stored_ones(node: FakeN
     assert result.exit_code == 3
 
 
-def test_an_expired_letter_is_no_success(node: FakeNode) -> None:
-    node.respond_with(data_response({"replayed": 0, "results": [{"id": "1", "key": "a", "result": "expired"}]}))
+@pytest.mark.parametrize("result", ["expired", "superseded"])
+def test_a_letter_that_stays_is_no_success(node: FakeNode, result: str) -> None:
+    node.respond_with(data_response({"replayed": 0, "results": [{"id": "1", "key": "a", "result": result}]}))
     assert kvctl("dead-letters", "replay", "1").exit_code == 4
 
 
@@ -242,7 +243,7 @@ def test_the_options_of_a_transfer_take_effect(memory_node: MemoryNode, tmp_path
     has_version = {key: value.version == "1" * 24 for key, value in memory_node.entries.items()}
     assert has_version == {"a/1": True, "b/1": True, "kept/a/1": True, "new/a/1": False}
 
-    kvctl("import", "-", "--media-type", "text/plain", stdin=b'[{"key": "c", "flags": 0, "value": "YQ=="}]')
+    kvctl("import", "-", "--media-type", "text/plain", "--format", "consul", stdin=b'[{"key": "c", "value": "YQ=="}]')
     assert memory_node.entries["c"].media_type == "text/plain"
 
 

@@ -17,7 +17,14 @@ OTHER_TEXTS = {
     *("--after", "--ca-file", "--cache", "--client-cert-file", "--client-key-file", "--cursor", "--delimiter"),
     *("--exec", "--expires", "--file", "--host", "--idempotency-key", "--match", "--media-type", "--profile"),
     *("--queue", "--scope", "--set", "--store", "--url", "command", "file", "id", "ids", "patch", "ttl", "value"),
-    *("lock --owner", "undo deletion_id", "store forget name", "token create name", "token revoke name"),
+    *(
+        "import --database",
+        "lock --owner",
+        "undo deletion_id",
+        "store forget name",
+        "token create name",
+        "token revoke name",
+    ),
 }
 """The parameters whose text is neither a key nor a prefix."""
 

@@ -15,6 +15,7 @@ import pytest
 
 from kvcore.cli.transfer import reader
 from kvcore.cli.transfer.entries import ImportItem, encode_line, parse_item
+from kvcore.cli.transfer.formats import FormatChooser
 from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.client import Value
 from kvcore.errors import RequestError
@@ -32,7 +33,9 @@ def records(data: bytes) -> list[Record]:
 
 def read_values(data: bytes) -> dict[str, bytes]:
     """Return the keys and values of a file."""
-    items = [parse_item(record.text) for record in records(data) if not record.problem]
+    with mock.patch("sys.stdin", io.TextIOWrapper(io.BytesIO(data))), Source("-") as source:
+        chosen = list(FormatChooser(source, None, None, empty_values=False).choose(read_records(source)))
+    items = [parse_item(record.text, format_=record.format or "plain") for record in chosen if not record.problem]
     return {item.key: item.value for item in items if item}
 
 
@@ -210,8 +213,6 @@ def test_a_line_has_the_documented_format() -> None:
         '{"key":"k","value":"\udcff"}',
         '{"key":"k","value":1}{"key":"l","value":1}',
         '{"key":"k","value":' + "[" * 1_000_000 + "]" * 1_000_000 + "}",  # Python recurses until its stack is full
-        '{"key":"a","value":"dGV4dA==","create_revision":1,"mod_revision":1,"version":1}',
-        '{"key":"a","value":"?","flags":0}',
         "[1]",
         "nonsense",
     ],
@@ -221,3 +222,12 @@ def test_an_invalid_entry_is_refused(line: str) -> None:
     """What is truncated, of a wrong type or not UTF-8 must not be imported."""
     with pytest.raises(RequestError):
         parse_item(line)
+
+
+@pytest.mark.parametrize(
+    ("format_", "line"),
+    [("etcd", '{"key":"a","value":"dGV4dA=="}'), ("consul", '{"key":"a","value":"?"}'), ("consul", '{"key":"a"}')],
+)
+def test_an_entry_that_lacks_the_base64_of_its_format_is_refused(format_, line):
+    with pytest.raises(RequestError, match=r"--format plain|is missing"):
+        parse_item(line, format_=format_)

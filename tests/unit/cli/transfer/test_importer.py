@@ -167,7 +167,7 @@ def test_failed_lines_can_be_imported(node: MemoryNode, run: ImportRunner) -> No
     """The file of failed lines can be imported like any other, whatever format the lines had."""
     node.invalid_keys = {"e"}
     etcd = '{"key":"ZQ==","value":"MQ==","create_revision":1,"mod_revision":1,"version":1}'
-    run(f'{etcd}\n{{"key":"a","value":1}}\n'.encode() + b'"\xff"\n')
+    run(f'{etcd}\n{{"key":"YQ==","value":"MQ=="}}\n'.encode() + b'"\xff"\n', format="etcd")
     failed = run.failed.read_bytes()
     run.failed.unlink()
     node.invalid_keys = set()
@@ -255,8 +255,8 @@ def test_other_members_are_dropped_and_counted(node: MemoryNode, run: ImportRunn
 
 
 def test_an_object_with_flags_is_not_always_from_consul(node: MemoryNode, run: ImportRunner) -> None:
-    """Its value stays text, even if it is valid base64."""
-    run(b'{"key":"a","value":"abcd","flags":0,"id":1}')
+    """In the format `plain`, its value stays text, even if it is valid base64."""
+    run(b'{"key":"a","value":"abcd","flags":0,"id":1}', format="plain")
     assert node.entries["a"].data == b'"abcd"'
 
 
@@ -279,7 +279,7 @@ def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: Impor
     """An element that cannot be read affects no other, and what kvcore does not have is counted."""
     bad = b'{"key":1,"value":""},{"key":"x","value":"?","flags":0},"text",7'
     data = b'[{\n\t\t"key": "a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
-    summary = run(data, prefix="consul/")
+    summary = run(data, prefix="consul/", format="consul")
     assert summary.written == 2
     assert summary.dropped == {"flags": 1}
     assert run.failures() == [2, 3, 4, 5]

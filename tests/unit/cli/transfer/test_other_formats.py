@@ -41,7 +41,8 @@ def get_values(node: MemoryNode) -> dict[str, bytes]:
 def test_a_lifetime_is_applied(node: MemoryNode, entry: dict[str, Any], name: str) -> None:
     """Two names are durations, and one is a time."""
     started_at = int(time.time())
-    assert run([entry | {name: started_at + 600 if name == "expiration" else 600}]).exit_code == 0
+    options = ["--format", "etcd"] if "mod_revision" in entry else []
+    assert run([entry | {name: started_at + 600 if name == "expiration" else 600}], *options).exit_code == 0
 
     expires_at = node.entries["a"].expires_at
     assert expires_at is not None
@@ -103,12 +104,12 @@ def test_cloudflare_marks_its_binary_values(node: MemoryNode) -> None:
 
 
 @pytest.mark.parametrize("position", [0, 1])
-def test_an_entry_without_flags_is_decoded_like_its_neighbours(node: MemoryNode, position: int) -> None:
+def test_a_named_format_needs_no_flags(node: MemoryNode, position: int) -> None:
     """That also holds if it fails, and is imported later from the file of failed entries."""
     entries = [*CONSUL]
     entries.insert(position, {"key": "port", "value": "ODA4MA=="})
     node.forbidden_keys = {"port"}
-    assert run(entries).exit_code == 1
+    assert run(entries, "--format", "consul").exit_code == 1
 
     node.forbidden_keys = set()
     assert kvctl("import", "stdin.failed.jsonl").exit_code == 0
@@ -145,10 +146,67 @@ def test_a_file_that_only_resembles_an_export_is_not_decoded(node: MemoryNode, t
     assert member in result.stderr
     assert node.entries == {}
 
+    assert "--format plain" in result.stderr
+    assert kvctl("import", "-", "--format", "plain", stdin=text.encode()).exit_code == 0
+    assert all(value.startswith(b'"') for value in get_values(node).values())
+
+
+FILTERS = {
+    "lines": lambda entries: "".join(f"{json.dumps(entry)}\n" for entry in entries),
+    "array": json.dumps,
+    "sorted": lambda entries: json.dumps(entries, indent=2, sort_keys=True),
+    "indented objects": lambda entries: "\n".join(json.dumps(entry, indent=2) for entry in entries),
+    "another member": lambda entries: json.dumps([entry | {"ttl": 600, "note": "x"} for entry in entries]),
+    "a member less": lambda entries: json.dumps([{"key": entries[0]["key"], "value": "dGVh"}, entries[1]]),
+}
+DUMPS = {
+    "consul": [*CONSUL, {"key": "b", "flags": 0, "value": "/wA="}],
+    "etcd": [*ETCD["kvs"], ETCD_KEY | {"key": "Yg==", "value": "/wA="}],
+}
+
+
+@pytest.mark.parametrize("program", DUMPS)
+@pytest.mark.parametrize("filter_", FILTERS)
+def test_a_filtered_dump_is_refused_with_the_option_that_imports_it(node, program, filter_):
+    data = FILTERS[filter_](DUMPS[program]).encode()
+    refusal = kvctl("import", "-", stdin=data)
+    assert refusal.exit_code == 1
+    assert f"--format {program}" in refusal.stderr
+    assert node.entries == {}
+
+    assert kvctl("import", "-", "--format", program, stdin=data).exit_code == 0
+    assert get_values(node) == {"a": b"tea", "b": b"\xff\x00"}
+
+
+@pytest.mark.parametrize("entry", [ETCD_KEY, {"key": "YQ==", "value": None}])
+def test_naming_the_format_does_not_turn_missing_values_into_empty_ones(node, entry):
+    assert "--empty-values" in run([entry], "--format", "etcd").stderr
+    assert node.entries == {}
+
+    assert run([entry], "--format", "etcd", "--empty-values").exit_code == 0
+    assert get_values(node) == {"a": b""}
+
+
+@pytest.mark.parametrize("others", [0, 1200], ids=["at the start", "later"])
+@pytest.mark.parametrize(("member", "options"), [("db", []), ("Database", []), ("namespace", ["--format", "consul"])])
+def test_entries_of_several_databases_do_not_replace_each_other(node, member, options, others):
+    entries = [{member: 0, "key": key, "value": "MA=="} for key in ["a", *map(str, range(others))]]
+    entries.append({member: "1", "key": "a", "value": "MQ=="})
+    refusal = run(entries, "--overwrite", *options)
+    assert refusal.exit_code == 1
+    assert "--database" in refusal.stderr
+    assert others or not node.entries
+
+    for name in "01":
+        assert run(entries, "--database", name, "--prefix", f"{name}/", *options).exit_code == 0
+    values = get_values(node)
+    assert values["0/a"] != values["1/a"]
+    assert [key for key in values if key.startswith("1/")] == ["1/a"]
+
 
 @pytest.mark.parametrize(("is_base64", "value"), [(True, b"tea"), (False, b'"dGVh"')])
 def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, value: bytes) -> None:
-    """The refusal advises it."""
+    """Cloudflare writes it."""
     assert run({"key": "a", "value": "dGVh", "flags": 0, "base64": is_base64}).exit_code == 0
     assert get_values(node) == {"a": value}
 
@@ -171,14 +229,20 @@ def test_a_real_export_may_have_any_bytes(node: MemoryNode, text: str) -> None:
 
 @pytest.mark.parametrize(
     "entries",
-    [[{"key": "k", "value": "text"}] * 1000 + CONSUL, [CONSUL[0] | {"key": "k"}, CONSUL[0] | {"note": "x"}]],
+    [
+        [{"key": "k", "value": "text"}] * 1000 + CONSUL,
+        [CONSUL[0] | {"key": "k"}] * 1000 + [{"key": "a", "value": "dGVh"}],
+    ],
     ids=["among plain entries", "among those of Consul"],
 )
-def test_a_doubtful_entry_fails_again_until_it_is_corrected(node: MemoryNode, entries: list[object]) -> None:
+def test_a_doubtful_entry_fails_again_until_its_format_is_named(node: MemoryNode, entries: list[object]) -> None:
     """The file of failed entries lacks the neighbours that have raised the doubt."""
-    assert run(entries).exit_code == 1
+    assert kvctl("import", "-", stdin=json.dumps(entries, indent="\t").encode()).exit_code == 1
     assert kvctl("import", "stdin.failed.jsonl").exit_code == 1
     assert "a" not in node.entries
+
+    assert kvctl("import", "stdin.failed.jsonl", "--format", "consul").exit_code == 0
+    assert get_values(node)["a"] == b"tea"
 
 
 @pytest.mark.usefixtures("node")
@@ -195,9 +259,10 @@ def test_an_export_that_lacks_values_is_not_imported_with_success(node: MemoryNo
 
 @pytest.mark.parametrize("members", [{"flags": "0"}, {"flags": 0.0}, {"flags": 0, "note": "x"}, {"note": "x"}], ids=str)
 def test_an_edited_entry_of_consul_is_never_stored_as_base64(node: MemoryNode, members: dict[str, Any]) -> None:
-    """It fails alone."""
-    assert run([*CONSUL, {"key": "port", "value": "ODA4MA=="} | members]).exit_code == 1
-    assert get_values(node) == {"a": b"tea"}
+    """It is decoded, or the import fails."""
+    text = json.dumps([*CONSUL, {"key": "port", "value": "ODA4MA=="} | members], indent="\t")
+    result = kvctl("import", "-", stdin=text.encode())
+    assert get_values(node).get("port") == (None if result.exit_code else b"8080")
 
 
 def test_flags_that_are_no_number_are_not_those_of_consul(node: MemoryNode) -> None:
@@ -209,7 +274,7 @@ def test_flags_that_are_no_number_are_not_those_of_consul(node: MemoryNode) -> N
 def test_the_folders_of_consul_are_skipped_and_counted(node: MemoryNode) -> None:
     """A key that ends with a slash and has a value is no folder."""
     entries = [{"key": "a/", "flags": 0, "value": ""}, {"key": "b/", "flags": 0, "value": "MQ=="}]
-    result = run(entries, "--media-type", "application/json")
+    result = run(entries, "--format", "consul", "--media-type", "application/json")
 
     assert result.exit_code == 0
     assert "1 folders skipped" in result.stdout
@@ -233,11 +298,11 @@ def test_the_members_of_etcd_may_have_any_order(node: MemoryNode, order: str, in
         (ETCD | {"kvs": [{"key": "YQ==", "value": "dGVh"}]}, "'mod_revision'"),
         ({"key": "a", "value": float("nan")}, "NaN and Infinity are not JSON"),
         ({"more": True, "kvs": [], "header": {}}, "--limit"),
-        ([{"Key": "a", "Flags": 0, "Value": "dGVh", "Session": "adf4238a"}], "'Session'"),
+        ([{"LockIndex": 1, "Key": "a", "Flags": 0, "Value": "dGVh", "Session": "adf4238a"}], "'Session'"),
         ({"op": "check", "key": "a", "value": 1}, "kvctl batch"),
         ({"op": "delete", "key": "a"}, "kvctl batch"),
-        ({"name": "Tea Room"}, "jq to_entries"),
-        ({"count": 3}, "jq to_entries"),
+        ({"name": "Tea Room"}, "JSON array of objects"),
+        ({"count": 3}, "JSON array of objects"),
         (["a", "b"], "JSON array of objects"),
     ],
 )
@@ -288,10 +353,10 @@ def test_a_full_stream_of_failed_entries_gets_a_message() -> None:
     assert "cannot write /dev/full" in result.stderr
 
 
-@pytest.mark.parametrize(("document", "program"), [(CONSUL, "Consul"), (ETCD, "etcd")])
+@pytest.mark.parametrize(("document", "program"), [([CONSUL[0] | {"LockIndex": 0}], "Consul"), (ETCD, "etcd")])
 def test_the_summary_names_the_format_that_was_decoded(node: MemoryNode, document: object, program: str) -> None:
     """A file of another origin can look the same, and a text such as "true" is valid base64."""
-    assert f"recognized the format of {program}, and decoded values from base64: 1" in run(document).stdout
+    assert f"decoded values of {program} from base64: 1" in run(document).stdout
     assert json.loads(run(document, "--json").stdout)["summary"]["decoded"] == {program: 1}
     assert "base64" not in run([{"key": "b", "value": "true"}]).stdout
 
