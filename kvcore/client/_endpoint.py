@@ -175,7 +175,7 @@ class Endpoint:
 def _suggest_trust(reason: str) -> str:
     """Return what to do about a certificate that OpenSSL has refused."""
     if "mismatch" in reason:
-        return "use a name or an address that is in its certificate"
+        return "use a name or an address from the subjectAltName of its certificate, or add this one there"
     if "expired" in reason:
         return "renew its certificate"
     return "name the certificate of its CA in SSL_CERT_FILE, in `TlsContext(ca_file=…)`, or with --ca-file of kvctl"

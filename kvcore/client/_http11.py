@@ -74,17 +74,16 @@ class Response:
             # The parser wraps what a callback raises. That can come from a signal handler, as with Ctrl-C.
             cause = error.__context__ if isinstance(error, httptools.HttpParserCallbackError) else None
             if cause is not None and not isinstance(cause, _SecondResponseError):
-                raise cause from None
+                raise cause from cause.__cause__
             if not self._is_complete:
-                raise ConnectionError(f"the response is not valid HTTP: {error}") from None
+                raise ConnectionError(f"the response is not valid HTTP: {error}") from error
             self.keeps_connection = False  # the next request would take the surplus for its response
         finally:
             del self._parser  # a cycle would keep the body in memory until the next garbage collection
 
-        # The end of the connection can end a body. Directly after the head, it would look like an empty value.
+        # Without these headers, the end of the connection ends the body. Only its content can then reveal a cut.
         has_stated_end = "content-length" in self.headers or "transfer-encoding" in self.headers
-        may_be_cut = not self.body.tell() and self.status in (0, 200)
-        if not self._is_complete and (has_stated_end or may_be_cut):
+        if not self._is_complete and (has_stated_end or not self.status):
             raise ConnectionError("the connection was closed before the end of the response")
 
     def on_message_begin(self) -> None:
@@ -98,7 +97,10 @@ class Response:
             return
 
         self.status = status
-        self.headers = {name.decode("latin-1").lower(): text.decode("latin-1") for name, text in self._fields.items()}
+        self.headers = {
+            name.decode("latin-1").lower(): text.rstrip(b" \t").decode("latin-1")  # llhttp strips only the start
+            for name, text in self._fields.items()
+        }
         self.keeps_connection = self._parser.should_keep_alive()
         # The parser does not know the method of the request, and would wait for the body that the head describes.
         self._is_complete = self._is_head or status in _WITHOUT_BODY

@@ -181,7 +181,7 @@ def _write(transact: Transact, operations: Sequence[Operation]) -> Steps[_Versio
         message = re.sub(
             r"^operation (\d+)", lambda match: f"the key {operations[int(match[1])].key[:200]!r}", str(error)
         )
-        raise error.with_message(message) from None
+        raise error.with_message(message) from error.__cause__
 
     pairs = zip(operations, results, strict=True)
     return frozendict((each.key, result.version) for each, result in pairs if not isinstance(each, Check | Get))

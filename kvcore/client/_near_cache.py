@@ -284,7 +284,9 @@ class NearCache:
         for key in keys:
             entry = memory.find_stale(key, self._stale_if_error_s)
             if entry is None or is_too_old(key, entry.value):
-                raise error.with_message(f"{error}; the near cache has no stale value that it may serve") from None
+                raise error.with_message(
+                    f"{error}; the near cache has no stale value that it may serve"
+                ) from error.__cause__
             values[key] = MISSING if entry.value is MISSING else replace(entry.value, is_stale=True)
 
         memory.stale_hits += len(values)

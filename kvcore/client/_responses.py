@@ -44,7 +44,7 @@ def decode_body(body: bytes, headers: Mapping[str, str]) -> bytes:
     try:
         return gzip.decompress(body)  # urllib3 and aiohttp would take a stream that is cut off for a shorter value
     except (EOFError, zlib.error) as error:
-        raise ConnectionError(f"the response cannot be decompressed: {error}") from None
+        raise ConnectionError(f"the response cannot be decompressed: {error}") from error
 
 
 def json_parser[T](type_: type[T]) -> Callable[[ReceivedResponse], T]:
@@ -172,6 +172,17 @@ def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
     outage = UnavailableError(message, retry_after_s=parse_retry_after(response))
     outage.status = response.status
     return outage.with_outcome("not-applied") if response.status in _NOT_FORWARDED else outage
+
+
+def check_value_size(response: ReceivedResponse) -> None:
+    """Raise `UnavailableError` unless the body is a whole value. A JSON response needs no such check."""
+    headers = response.headers
+    size = headers.get("value-size")
+    if size is None:
+        if "content-length" not in headers and "transfer-encoding" not in headers:
+            raise response.endpoint.response_error("the value may be cut off, because its response lacks Value-Size")
+    elif size != str(len(response.body)):
+        raise response.endpoint.response_error(f"the value has {size} bytes, but {len(response.body)} have arrived")
 
 
 def get_media_type(response: ReceivedResponse) -> str:

@@ -365,7 +365,7 @@ class Retrier:
         try:
             return (yield from self.run(call))
         except KvcoreError as error:
-            raise error.after(may_have_applied=call.is_write and not is_first) from None
+            raise error.after(may_have_applied=call.is_write and not is_first) from error.__cause__
 
     def check_url(self, attempts: RetryState) -> Steps[None]:
         """Raise RequestError if the URL wrongly ends in /kv, or UnavailableError if the node cannot be asked now."""
@@ -378,7 +378,7 @@ class Retrier:
             check.parse(response)
         except UnavailableError as error:
             # Only the check has failed. The call itself has not been sent.
-            raise error.with_outcome("not-applied") from None
+            raise error.with_outcome("not-applied") from error.__cause__
         self._url_check = None
 
 

@@ -92,7 +92,7 @@ class SocketTransport:
                 raise
             if call.expects_response_within(timeout_s):
                 self._failures.record_silence(connection.address, timeout_s, elapsed_s)
-            raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
+            raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from error
 
         received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
         self._failures.record_response(
@@ -167,7 +167,7 @@ class SocketTransport:
         except (OSError, ValueError) as error:
             if address:  # the handshake has failed
                 self._failures.record_silence(address, timeout_s, elapsed_s=0)
-            raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
+            raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from error
         return _Connection(sock, address, self._failures.generation)
 
 

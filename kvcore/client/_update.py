@@ -175,7 +175,7 @@ class _Update(msgspec.Struct, frozen=True):
         try:
             data = apply_changes(current.data.strip(), old_value, new_value)
         except RequestError as error:
-            raise error.with_message(f"{self.key!r} was not updated, because {error}") from None
+            raise error.with_message(f"{self.key!r} was not updated, because {error}") from error.__cause__
         return data, self._read_back(data, new_value, "result")
 
     def _copy_default(self) -> Any:

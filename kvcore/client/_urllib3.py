@@ -36,7 +36,7 @@ def start_tls(endpoint: Endpoint, sock: socket.socket, timeout_s: float) -> Any:
     except BaseException as error:  # also an interrupt; raised again
         connection.close()
         if isinstance(error, HTTPError | http.client.HTTPException):
-            raise _to_os_error(error) from None
+            raise _to_os_error(error) from error
         raise
     return connection.sock
 
@@ -46,7 +46,7 @@ def decompress(body: bytes, encoding: str) -> bytes:
     try:
         return urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": encoding}).data
     except HTTPError as error:
-        raise _to_os_error(error) from None
+        raise _to_os_error(error) from error
 
 
 class _ContextFromBeforeGevent:

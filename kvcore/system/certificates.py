@@ -10,10 +10,11 @@ from kvcore.errors import SettingsError
 
 
 def create_client_context(ca_file: str | None = None, ca_folder: str | None = None) -> ssl.SSLContext:
-    """Return a context that verifies the chain and the name, and accepts the certificates that libpq and curl accept.
+    """Return a context that verifies the chain and the name, but not the extensions that RFC 5280 demands.
 
-    Python's default also demands extensions of RFC 5280, such as the Authority Key Identifier, which the certificates
-    of Memorystore and of many private authorities lack.
+    Python's default demands those too, such as the Authority Key Identifier, which the certificates of Memorystore and
+    of many private authorities lack. An IP address must be in the subjectAltName. libpq and curl also accept it as the
+    common name, but OpenSSL's check does not.
     """
     context = ssl.create_default_context(cafile=ca_file, capath=ca_folder)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

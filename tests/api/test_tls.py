@@ -185,7 +185,7 @@ def test_a_plain_context_decides_what_is_verified(
         put(https(tls_node), context)
 
     context.load_verify_locations(authority.file)
-    with pytest.raises(UnavailableError, match="use a name"):
+    with pytest.raises(UnavailableError, match="use a name or an address from the subjectAltName"):
         put(f"https://localhost:{tls_node.port}", context)
 
     context.check_hostname = False
@@ -199,7 +199,7 @@ def test_the_default_authorities_vouch_only_for_their_names(
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     for context in (None, TlsContext()):
-        with pytest.raises(UnavailableError, match="use a name"):
+        with pytest.raises(UnavailableError, match="use a name or an address from the subjectAltName"):
             put(f"https://localhost:{tls_node.port}", context)
 
     with pytest.raises(UnavailableError, match="cannot be trusted"):

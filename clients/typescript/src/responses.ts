@@ -1,6 +1,6 @@
 /** Parsing responses. A function throws an error that is not a `KvcoreError` if the response is not from a node. */
 
-import { buildError, isSuccess, KvcoreError, ValueGoneError } from "./errors.js";
+import { buildError, isSuccess, KvcoreError, UnavailableError, ValueGoneError } from "./errors.js";
 import { parseResponse } from "./json.js";
 import type {
   Caller,
@@ -62,6 +62,16 @@ export function parseValue(reply: Reply): Value | undefined {
     if (isMissing(error)) return undefined;
     throw error;
   }
+  const value = toRawValue(reply);
+  // A proxy can drop Content-Length, and die within the body. fetch takes that for the end of the response.
+  const size = reply.headers.get("Value-Size")?.trim();
+  if (size !== undefined && Number(size) !== reply.body.length) {
+    throw new UnavailableError(`the value has ${size} bytes, but ${reply.body.length} have arrived`, { outcome: "unknown" });
+  }
+  return value;
+}
+
+function toRawValue(reply: Reply): Value {
   const version = getVersion(reply);
   expect(reply.status === 200 && version !== undefined);
   const mediaType = reply.headers.get("Content-Type") ?? "application/octet-stream";
@@ -72,7 +82,7 @@ export function parseValue(reply: Reply): Value | undefined {
 export function parseHead(key: string, reply: Reply): ListedKey | undefined {
   const size = reply.headers.get("Content-Length");
   if (reply.status !== 200 || size === null || reply.headers.has("Content-Encoding")) return undefined;
-  return describe(key, parseValue(reply)!, Number(size));
+  return describe(key, toRawValue(reply), Number(size));
 }
 
 export function describe(key: string, { version, mediaType, expiresAt }: Value, sizeBytes: number): ListedKey {

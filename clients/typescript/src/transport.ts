@@ -53,7 +53,7 @@ const REFUSAL_HINTS: [RegExp, string][] = [
 // The codes of Node.js for a failed TLS handshake, and what to do. The node has read no request then.
 const TLS_HINTS: [RegExp, string][] = [
   [/^UNABLE_TO_(VERIFY_LEAF|GET_ISSUER)|SELF_SIGNED_CERT/, "name the certificate of its CA in NODE_EXTRA_CA_CERTS"],
-  [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "use a name or an address that is in its certificate"],
+  [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "use a name or an address from the subjectAltName of its certificate, or add this one there"],
   [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `dispatcher` with a client certificate that the node accepts"],
 ];
 

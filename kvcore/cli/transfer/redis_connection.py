@@ -92,6 +92,8 @@ class RedisConnection:
             reason += f". {_LOGIN_ADVICE}"
         elif isinstance(error, redis.exceptions.NoPermissionError) and "command" in reason:
             reason += f". {_PERMISSION_ADVICE}"
+        elif "mismatch, certificate" in reason:
+            reason += ". Use a name or an address from the subjectAltName of that certificate, or add this one there"
         elif "CERTIFICATE_VERIFY_FAILED" in reason:
             reason += ". To trust a private CA, add ?ssl_ca_certs=FILE to the URL"
         return f"cannot read from {self.name}: {reason}"

@@ -35,6 +35,7 @@ from kvcore.client._batch_operations import (
 from kvcore.client._operations.writes import build_write, parse_written, resolve_idempotency_key
 from kvcore.client._responses import (
     ReceivedResponse,
+    check_value_size,
     get_media_type,
     get_version,
     has_problem,
@@ -405,6 +406,7 @@ def parse_value(response: ReceivedResponse) -> Value | None:
     version = get_version(response)
     if version is None or response.status != 200:
         raise unexpected_response_error(response)
+    check_value_size(response)
 
     media_type = response.headers.get("content-type", "application/octet-stream")
     return Value(data=response.body, media_type=media_type, version=version, expires_at=parse_expiry(response))

@@ -73,6 +73,8 @@ _CACHE_STATUS: Final = {
 _SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
 _RAW_HEADERS: Final = b"accept-ranges: bytes\r\n" + _SANDBOX
+_WHOLE_RAW_HEADERS: Final = _RAW_HEADERS + b"value-size: %d\r\n"
+"""A proxy can drop `Content-Length`, and die within the body. A client must not take 123 for 123456 then."""
 _VALIDATORS: Final = b'etag: "%s"\r\nlast-modified: %s\r\n'
 _BEFORE_VALUE: Final = b'{"data":{"value":'
 _AFTER_VALUE: Final = b"}}"
@@ -379,7 +381,7 @@ def build_read_response(
             raise ValueError("the entry has a damaged media type")
         if part is not None:
             return _build_part_response(entry.value, part, entry.media_type, headers)
-        return make_response(entry.value, entry.media_type.encode(), headers + _RAW_HEADERS)
+        return make_response(entry.value, entry.media_type.encode(), headers + _WHOLE_RAW_HEADERS % len(entry.value))
 
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it at /raw?key=…"

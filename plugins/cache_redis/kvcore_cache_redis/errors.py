@@ -57,7 +57,8 @@ _EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
     ),
     ssl.SSLCertVerificationError: (
         "its certificate is not trusted",
-        "renew its certificate if that has expired, or else set cache.redis.tls_ca_file to the certificate of its authority",
+        "renew its certificate if that has expired or lacks this host in its subjectAltName, or else set"
+        " cache.redis.tls_ca_file to the certificate of its authority",
     ),
     ssl.SSLError: ("the TLS handshake failed", "check cache.redis.tls, cache.redis.tls_cert_file, and its `tls-port`"),
     exceptions.InvalidResponse: ("it does not speak the Redis protocol", "check its port, and cache.redis.tls"),

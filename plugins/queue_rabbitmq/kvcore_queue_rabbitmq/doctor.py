@@ -97,8 +97,8 @@ def _remedy(error: Exception, settings: RabbitSettings) -> str:
     root_cause = cause.__cause__ if cause else None
     if settings.tls and (isinstance(cause, tls_errors) or isinstance(root_cause, tls_errors)):
         return (
-            "queue.rabbitmq.tls_ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
-            "the certificate and the TLS port. A certificate may have expired, or the server may require "
+            "queue.rabbitmq.tls_ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts a name from "
+            "its subjectAltName and the TLS port. A certificate may have expired, or the server may require "
             "queue.rabbitmq.tls_cert_file: see its log"
         )
 

@@ -36,6 +36,19 @@ function first([result]: unknown[]): void {
   if (result instanceof Error) throw result;
 }
 
+test.each([3, 0])("a value that ends with its connection after %i bytes is read again", async (size) => {
+  const key = newKey();
+  await client.put(key, 123456);
+  const cut: Fault = async (response, forward) => {
+    const { headers, body } = await forward();
+    const lines = Object.entries(headers!).filter(([name]) => !/^(content-length|connection|keep-alive)$/i.test(name));
+    const head = ["HTTP/1.1 200 OK", "Connection: close", ...lines.map((line) => line.join(": "))].join("\r\n");
+    response.socket!.end(`${head}\r\n\r\n${Buffer.from(body!).toString().slice(0, size)}`);
+  };
+  const proxy = await startProxy([cut, pass]);
+  expect([(await proxy.client.get(key))?.text(), proxy.requests.length]).toEqual(["123456", 2]);
+});
+
 describe.each(Object.entries(WRITES))("%s", (_, write) => {
   test("counts once if responses are lost", async () => {
     const key = newKey();

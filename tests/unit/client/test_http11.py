@@ -86,11 +86,6 @@ def test_generated_responses_in_any_pieces_and_cut_at_every_byte(seed):
                     parse([data[:cut]], method)
 
 
-def test_a_connection_that_ends_after_the_head_gives_no_empty_value():
-    with pytest.raises(ConnectionError, match="closed before the end"):
-        parse([b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n"])
-
-
 def test_chunks_count_more_than_a_length():
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"
     assert parse([head + b"2\r\nab\r\n0\r\n\r\n"]).body.getvalue() == b"ab"
