@@ -17,6 +17,9 @@ VIEWS: Final = ("keys", "deletions", "status", "tokens", "dead-letters", "settin
 
 PHONE: Final[dict[str, Any]] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 
+BLOCKS_UNLOAD: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelable: true}))"
+"""Whether the browser would ask before it leaves the page."""
+
 _SET_DATE_HEADER: Final = """date => new Promise(resolve => {
     window.getHeader ??= Headers.prototype.get;
     Headers.prototype.get = function (name) {
@@ -92,6 +95,12 @@ class Console:
         """Choose an item in the menu of the key."""
         self.press("More")
         self.page.get_by_role("menuitem", name=name, exact=True).click()
+
+    def download(self, name: str) -> bytes:
+        """Press the button with a name, and return the file that the browser saves."""
+        with self.page.expect_download() as download:
+            self.press(name)
+        return download.value.path().read_bytes()
 
     def dialog(self, name: str) -> Locator:
         """Return the dialog with a name."""

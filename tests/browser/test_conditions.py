@@ -1,5 +1,7 @@
 """Conditional edits: nobody overwrites a change that they have not seen."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 from playwright.sync_api import Route, expect
 
@@ -7,6 +9,15 @@ from kvcore.client import Client, EntryToRestore
 from tests.browser.console import Console, get_text
 
 pytestmark = pytest.mark.slow
+
+
+def refuse_conditions(route: Route) -> None:
+    """Respond as a node does whose store is down."""
+    if "if-match" in route.request.headers:
+        problem = {"type": "/problems/unavailable", "title": "Unavailable", "status": 503, "detail": "store"}
+        route.fulfill(status=503, content_type="application/problem+json", json=problem)
+    else:
+        route.continue_()
 
 
 @pytest.fixture
@@ -99,21 +110,13 @@ def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, cli
 
 def test_the_queue_takes_a_change_while_the_store_is_down(console: Console, client: Client, key: str) -> None:
     """The default `ack` of this node is `stored`, which would need the store."""
-
-    def refuse_conditions(route: Route) -> None:
-        if "if-match" in route.request.headers:
-            problem = {"type": "/problems/unavailable", "title": "Unavailable", "status": 503, "detail": "store"}
-            route.fulfill(status=503, content_type="application/problem+json", json=problem)
-        else:
-            route.continue_()
-
     client.put(key, "first")
     console.read(key, "first")
     console.enter_value("mine")
     console.page.route("**/raw*", refuse_conditions)
     console.press("Save")
     expect(console.button("Save anyway")).to_be_visible()
-    with console.page.expect_response(lambda response: response.request.method == "PUT") as saved:
+    with console.page.expect_response("**/raw?*ack=accepted") as saved:
         console.press("Save anyway")
     assert saved.value.status == 202, saved.value.text()
 
@@ -142,3 +145,73 @@ def test_the_conflict_of_a_delete_shows_no_edit(console: Console, client: Client
     console.press("Keep the key")
     console.expect_value("theirs")
     expect(console.alert).to_have_count(0)
+
+
+def test_two_quick_writes_do_not_turn_the_check_off(console: Console, client: Client, key: str) -> None:
+    """The console has seen both of them."""
+    client.put(key, "first")
+    console.read(key, "first")
+    console.enter_value("mine")
+    client.put(key, "second", ack="stored")
+    expect(console.notice).to_contain_text("Somebody else")
+    client.put(key, "third", ack="stored")
+    console.press("Save")
+    expect(console.alert).to_contain_text('"third"')
+
+    client.put(key, "unseen", ack="stored")
+    console.press("Save anyway")
+    expect(console.alert).to_contain_text('"unseen"')
+    assert get_text(client, key) == '"unseen"'
+
+
+def test_a_key_that_has_stopped_changing_is_checked_again(conflict: Console, client: Client, key: str) -> None:
+    """The user returns to the message an hour later."""
+    client.put(key, "third", ack="stored")
+    conflict.press("Save anyway")
+    expect(conflict.alert).to_contain_text("keeps changing")
+
+    client.put(key, "unseen", ack="stored")
+    conflict.set_node_time(datetime.now(UTC) + timedelta(hours=1))
+    conflict.press("Save anyway")
+    expect(conflict.alert).to_contain_text('"unseen"')
+    expect(conflict.alert).not_to_contain_text("keeps changing")
+    assert get_text(client, key) == '"unseen"'
+
+
+def test_the_queue_is_not_offered_after_a_conflict(console: Console, client: Client, key: str) -> None:
+    """The store goes down before the console can read the other value."""
+    client.put(key, "first")
+    console.refuse_feed()
+    console.read(key, "first")
+    console.enter_value("mine")
+    client.put(key, "unseen", ack="stored")
+
+    def refuse_reads(route: Route) -> None:
+        if route.request.method == "GET":
+            route.fulfill(status=503, json={"title": "Unavailable"})
+        else:
+            route.continue_()
+
+    console.page.route("**/raw*", refuse_reads)
+    console.press("Save")
+    expect(console.alert).to_contain_text("Unavailable")
+    expect(console.button("Save anyway")).to_have_count(0)
+    expect(console.alert).to_contain_text("The key has changed")
+
+
+@pytest.mark.parametrize("has_ended", [True, False], ids=["outage has ended", "cache has the change"])
+def test_the_queue_does_not_skip_a_possible_check(console: Console, client: Client, key: str, has_ended: bool) -> None:
+    """Somebody else writes the key while the offer to use the queue is on the screen."""
+    client.put(key, "first")
+    console.read(key, "first")
+    console.enter_value("mine")
+    console.page.route("**/raw*", refuse_conditions)
+    console.press("Save")
+    expect(console.alert).to_contain_text("The queue can still take the change")
+
+    if has_ended:
+        console.page.unroute("**/raw*")
+    client.put(key, "unseen", ack="stored")
+    console.press("Save anyway")
+    expect(console.alert).to_contain_text('"unseen"')
+    assert get_text(client, key) == '"unseen"'

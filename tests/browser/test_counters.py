@@ -1,6 +1,7 @@
 """A key that changes faster than a person decides can still be saved, deleted, restored and replaced."""
 
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.sync_api import Route, expect
@@ -37,11 +38,12 @@ def counter(console: Console, client: Client, key: str) -> str:
 
 
 def test_a_counter_is_saved_anyway(console: Console, client: Client, counter: str) -> None:
-    """The console has seen it change, so one press is enough. It keeps its expiry, and "Undo" has its last value."""
+    """The second press comes after a warning. The key keeps its expiry, and "Undo" has its last value."""
     console.enter_value("0")
     client.increment(counter)
     expect(console.notice).to_contain_text("Somebody else")
     console.press("Save")
+    console.press("Save anyway")
     expect(console.alert).to_contain_text("keeps changing")
     client.increment(counter)
     console.press("Save anyway")
@@ -51,7 +53,7 @@ def test_a_counter_is_saved_anyway(console: Console, client: Client, counter: st
 
     console.page.unroute("**/*")
     console.press("Undo")
-    console.expect_value("4")
+    console.expect_value("5")
 
 
 def test_an_undo_restores_a_counter_anyway(console, client, counter):
@@ -61,16 +63,22 @@ def test_an_undo_restores_a_counter_anyway(console, client, counter):
     expect(console.notice).to_contain_text("Somebody else")
     console.press("Save")
     console.press("Save anyway")
+    expect(console.alert).to_contain_text("keeps changing")
+    console.press("Save anyway")
     expect(console.result).to_contain_text("Saved")
 
     client.increment(counter)
     console.press("Undo")
     console.press("Restore anyway")
+    with console.page.expect_response(lambda response: response.status == 412):
+        console.confirm("Restore")
+    console.press("Restore anyway")
+    expect(console.dialog("Restore")).to_contain_text("keeps changing")
     client.increment(counter)
-    assert get_text(client, counter) == "2"
+    assert get_text(client, counter) == "3"
     console.confirm("Restore")
     expect(console.result).to_have_text("Restored 1 key.")
-    assert get_text(client, counter) == "3"
+    assert get_text(client, counter) == "4"
 
 
 @pytest.mark.parametrize("has_feed", [True, False], ids=["live", "no feed"])
@@ -97,13 +105,16 @@ def test_a_counter_is_deleted_in_the_tree(console: Console, client: Client, coun
     console.press("Delete selected")
     console.confirm("Delete")
     console.press("Delete anyway")
+    console.confirm("Delete")
+    expect(console.alert).to_contain_text("keeps changing")
+    console.press("Delete anyway")
     expect(console.dialog("Delete")).to_contain_text("not seen")
     client.increment(counter)
     console.confirm("Delete")
     expect(console.result).to_have_text("Deleted 1 key.")
     console.press("Undo")
     expect(console.result).to_have_text("Restored 1 key.")
-    assert get_text(client, counter) == "3"
+    assert get_text(client, counter) == "4"
 
 
 def test_a_version_of_a_counter_is_restored_anyway(console: Console, client: Client, counter: str) -> None:
@@ -115,6 +126,8 @@ def test_a_version_of_a_counter_is_restored_anyway(console: Console, client: Cli
     console.press("Restore")
     expect(versions).to_have_count(3)
     expect(versions.last).to_be_checked()
+    console.press("Restore anyway")
+    expect(console.alert).to_contain_text("keeps changing")
     console.press("Restore anyway")
     expect(console.result).to_contain_text("Restored")
     assert get_text(client, counter) == "1"
@@ -131,3 +144,53 @@ def test_a_counter_is_replaced_by_a_copy(console: Console, client: Client, key: 
         console.press("Replace that key")
     expect(console.result).to_contain_text("Copied")
     assert get_text(client, counter) == "0"
+
+
+def test_one_conflict_in_the_tree_does_not_turn_the_check_off(console: Console, client: Client, key: str) -> None:
+    """The button "Delete anyway" applies to the version that the list shows."""
+    client.put(f"{key}/a", 1, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    console.check("a")
+    console.press("Delete selected")
+    client.put(f"{key}/a", 2, ack="stored")
+    console.confirm("Delete")
+    console.press("Delete anyway")
+    client.put(f"{key}/a", 3, ack="stored")
+    with console.page.expect_response("**/kv?*") as deletion:
+        console.confirm("Delete")
+    assert deletion.value.status == 412
+
+
+def test_one_conflict_in_the_history_does_not_turn_the_check_off(console: Console, client: Client, key: str) -> None:
+    """The button "Restore anyway" applies to the version that the list shows."""
+    for value in (1, 2):
+        client.put(key, value, ack="stored")
+    console.read(key, "2")
+    console.press("History")
+    versions = console.page.get_by_role("dialog").get_by_role("radio")
+    versions.last.check()
+    client.put(key, 3, ack="stored")
+    console.press("Restore")
+    expect(versions).to_have_count(3)
+
+    client.put(key, 4, ack="stored")
+    console.press("Restore anyway")
+    expect(versions).to_have_count(4)
+    assert get_text(client, key) == "4"
+
+
+def test_a_copy_checks_a_key_that_has_stopped_changing(console: Console, client: Client, key: str) -> None:
+    """The user returns to the question an hour later."""
+    client.put_many({key: 0, f"{key}2": 1}, ack="stored")
+    console.read(key, "0")
+    console.copy_key("Duplicate", f"{key}2")
+    expect(console.alert).to_contain_text("already exists")
+    client.put(f"{key}2", 2, ack="stored")
+    console.press("Replace that key")
+    expect(console.alert).to_contain_text("keeps changing")
+
+    client.put(f"{key}2", 333, ack="stored")
+    console.set_node_time(datetime.now(UTC) + timedelta(hours=1))
+    console.press("Replace that key")
+    expect(console.alert).to_contain_text("a value of 3 B")
+    assert get_text(client, f"{key}2") == "333"

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Locator, expect
+from playwright.sync_api import Locator, Route, expect
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
@@ -192,3 +192,51 @@ def test_a_restore_says_which_expiry_the_key_will_have(console: Console, client:
 
     console.press("Restore")
     expect(console.get_property("Expires")).to_contain_text(re.compile("in (119|120) minutes"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["select", "restore", "conflict"])
+def test_a_version_that_has_dropped_out_is_not_offered(console: Console, client: Client, key: str, cause: str) -> None:
+    """Newer versions push it out while the dialog is open."""
+
+    def push_out() -> None:
+        for value in range(20):
+            client.put(key, value)
+
+    def push_out_first(route: Route) -> None:
+        client.put(key, "other")
+        response = route.fetch()
+        push_out()
+        route.fulfill(response=response)
+
+    key = f"config/{key}"
+    for value in ("first", "second"):
+        client.put(key, value)
+    dialog = open_history(console, key)
+    expect(dialog.get_by_role("insertion")).to_have_text('"second"')
+    if cause == "select":
+        push_out()
+    dialog.get_by_role("radio").last.click()
+    if cause != "select":
+        expect(dialog.get_by_role("group", name="Lines")).not_to_contain_text("second")
+        if cause == "restore":
+            push_out()
+        else:
+            console.page.route("**/history/revert", push_out_first)
+        console.press("Restore")
+
+    expect(dialog.get_by_role("alert")).to_contain_text("no longer kept")
+    expect(dialog.get_by_role("radio")).to_have_count(20)
+    expect(console.button("Restore anyway")).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_a_version_that_cannot_be_shown_can_be_downloaded(console: Console, client: Client, key: str) -> None:
+    """Otherwise the user would have to restore it in order to see it."""
+    key = f"config/{key}"
+    client.put(key, b"\xff\x00")
+    client.put(key, 1)
+    dialog = open_history(console, key)
+    dialog.get_by_role("radio").last.check()
+    expect(dialog).to_contain_text("It has 2 B.")
+    assert console.download("Download") == b"\xff\x00"

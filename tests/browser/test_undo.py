@@ -1,12 +1,14 @@
 """The "Undo" of a deletion: how long it stays, and what it reports."""
 
+import json
+from base64 import b64decode
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
 
 from kvcore.client import Client
-from tests.browser.console import Console, get_text
+from tests.browser.console import BLOCKS_UNLOAD, Console, get_text
 
 
 def delete_key(console: Console, client: Client, key: str, ttl_s: int | None = None) -> None:
@@ -97,11 +99,64 @@ def test_times_follow_the_clock_of_the_node(console: Console, client: Client, ke
 
 
 @pytest.mark.slow
-def test_a_skipped_undo_offers_its_value(console: Console, client: Client, key: str) -> None:
+def test_a_skipped_value_stays_until_it_is_discarded(console: Console, client: Client, key: str) -> None:
     """The page has the only copy of that value."""
     delete_key(console, client, key)
     client.put(key, "new", ack="stored")
     console.press("Undo")
-    with console.page.expect_download() as download:
-        console.press("Download 1 old value")
-    assert download.value.path().read_bytes() == b'"old"'
+    expect(console.alert).to_contain_text("Skipped 1 key.")
+    console.read(key, "new")
+    console.page.get_by_role("link", name="Status").click()
+    expect(console.verdict).to_be_visible()
+    assert console.download("Download 1 old value") == b'"old"'
+
+    for name in ("Restore anyway", "Discard"):
+        console.press(name)
+        console.press("Cancel")
+    assert console.page.evaluate(BLOCKS_UNLOAD)
+
+    console.press("Discard")
+    console.confirm("Discard")
+    expect(console.alert).to_have_count(0)
+    assert not console.page.evaluate(BLOCKS_UNLOAD)
+
+
+@pytest.mark.slow
+def test_many_skipped_values_are_one_file(console: Console, client: Client, key: str) -> None:
+    """Browsers drop downloads that follow each other quickly."""
+    values = {f"{key}/{number:02}": bytes([number, 255]) for number in range(12)}
+    client.put_many(values, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    expect(console.tree.get_by_role("treeitem")).to_have_count(12)
+    console.page.get_by_label("Select the keys that are shown").check()
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(console.result).to_have_text("Deleted 12 keys.")
+
+    client.put_many(dict.fromkeys(values, 1), ack="stored")
+    console.press("Undo")
+    lines = map(json.loads, console.download("Download 12 old values").splitlines())
+    assert {line["key"]: b64decode(line["value_base64"]) for line in lines} == values
+
+
+@pytest.mark.slow
+def test_restore_anyway_replaces_only_the_value_that_it_shows(console: Console, client: Client, key: str) -> None:
+    """That value gets an "Undo" of its own."""
+    delete_key(console, client, key)
+    client.put(key, "second", ack="stored")
+    console.press("Undo")
+    console.press("Restore anyway")
+    client.put(key, "third", ack="stored")
+    with console.page.expect_response("**/raw?*"):
+        console.confirm("Restore")
+    expect(console.alert).to_contain_text("Skipped 1 key.")
+    assert get_text(client, key) == '"third"'
+
+    console.press("Restore anyway")
+    expect(console.dialog("Restore")).to_contain_text('"third"')
+    console.confirm("Restore")
+    expect(console.result).to_have_text("Restored 1 key.")
+    assert get_text(client, key) == '"old"'
+
+    console.press("Undo")
+    console.read(key, "third")

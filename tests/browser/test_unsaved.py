@@ -8,12 +8,10 @@ import pytest
 from playwright.sync_api import FilePayload, expect
 
 from kvcore.client import Client
-from tests.browser.console import Console, get_text
+from tests.browser.console import BLOCKS_UNLOAD, Console, get_text
 
 pytestmark = pytest.mark.slow
 
-BLOCKS_UNLOAD: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelable: true}))"
-"""Whether the browser would ask before it leaves the page."""
 FILE: Final[FilePayload] = {"name": "notes.txt", "mimeType": "text/plain", "buffer": b"from a file"}
 
 EDITS: Final[dict[str, Callable[[Console], object]]] = {

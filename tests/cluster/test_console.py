@@ -150,7 +150,7 @@ def test_a_conflict_between_nodes_is_resolved(fault_topology: Topology) -> None:
         faults.database_killed(fault_topology).inject()
         console.press("Save anyway")
         expect(console.alert).to_contain_text("The queue can still take the change")
-        with console.page.expect_response(lambda response: response.request.method == "PUT") as saved:
+        with console.page.expect_response("**/raw?*ack=accepted") as saved:
             console.press("Save anyway")
         assert saved.value.status == 202
         expect(console.result).to_contain_text("Saved")

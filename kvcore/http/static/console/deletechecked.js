@@ -6,11 +6,12 @@ import { Problem } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { closeIfDeleted } from "./editor.js";
 import { button, byId, element } from "./elements.js";
-import { FROM_STORE, VALUES_TIMEOUT_MS, deleteEntry, deletePrefix, keepsDeletions, readEntry } from "./entries.js";
+import { VALUES_TIMEOUT_MS, deleteEntry, deletePrefix, keepsDeletions, readEntry } from "./entries.js";
 import { countKeys, findKey } from "./folders.js";
 import { formatCount, formatKey } from "./format.js";
 import { clearNotices, formatProblem, hideErrorWhen, hideObsoleteErrors, runTask, showActionError, showError } from "./notices.js";
 import { describeChange } from "./ownchanges.js";
+import { findRestless, warnOfRestless } from "./restless.js";
 import { findPartlyChecked, getChecked, removeFolder, updateTree } from "./tree.js";
 import { offerUndo } from "./undo.js";
 
@@ -25,7 +26,11 @@ const LOCAL_STATUSES = [400, 403, 409, 412, 422];
 const PASSING_PROBLEMS = ["/problems/unavailable", "/problems/overloaded", "/problems/rate-limited"];
 
 /** @typedef {(count: number, part?: Deleted | null) => void} AddDeleted counts keys; `part` can restore them */
-/** @typedef {{withoutUndo?: boolean, ignoresChanges?: boolean}} Waivers the protections that the user has given up */
+/**
+ * @typedef {object} Waivers the protections that the user has given up
+ * @property {boolean} [withoutUndo]
+ * @property {Map<string, boolean>} [changedKeys] the keys that had changed in the last attempt, and whether each is restless
+ */
 
 /** A key or folder was not deleted, for a reason that does not concern the others. */
 class Refusal extends Error {
@@ -43,7 +48,7 @@ class Refusal extends Error {
 let state = "idle";
 
 /**
- * Ask for a confirmation, delete, and show the result. What is not deleted stays checked.
+ * Ask for a confirmation, delete, and show the result. What is not deleted stays checked. Return false if the user cancels.
  *
  * @param {Waivers} waivers
  */
@@ -60,9 +65,10 @@ export async function deleteChecked(waivers = {}) {
       describe(targets),
       !waivers.withoutUndo && (!hasFolders || keepsDeletions()),
     ]);
-    const warnings = [waivers.ignoresChanges && "This includes values that you have not seen.", !isKept && "You cannot undo this."];
+    const hasRestless = targets.some(({ name }) => waivers.changedKeys?.get(name));
+    const warnings = [hasRestless && "This includes values that you have not seen.", !isKept && "You cannot undo this."];
     const question = [formatQuestion(targets), total, ...warnings].filter(Boolean).join(" ");
-    if (!(await confirmAction("Delete", question, { names }))) return;
+    if (!(await confirmAction("Delete", question, { names }))) return false;
     clearNotices();
     state = "deleting";
     await runTask("Deleting…", (showProgress) => deleteAll(targets, waivers, showProgress));
@@ -163,7 +169,8 @@ async function deleteAll(targets, waivers, showProgress) {
     } catch (error) {
       if (!(error instanceof Problem || error instanceof Refusal)) throw error;
       failures.push(`${formatKey(name)}: ${error instanceof Problem ? formatProblem(error) : error.message}`);
-      Object.assign(needs, error.needs);
+      needs.withoutUndo ||= error.needs?.withoutUndo;
+      error.needs?.changedKeys?.forEach((isRestless, key) => (needs.changedKeys ??= new Map()).set(key, isRestless));
       isUncertain ||= error.isUncertain;
       if (error instanceof Problem && !LOCAL_STATUSES.includes(error.status)) break;
     }
@@ -184,23 +191,23 @@ function formatResult(deleted, isUncertain) {
 }
 
 /**
- * Delete the version that the user has seen, unless the user ignores changes. A key that was gone already does not count.
+ * Delete the version that the user has seen, or the newest version of a restless key. A key that was gone already does not count.
  *
  * @param {string} key
  * @param {string} version
  * @param {Waivers} waivers
  * @param {AddDeleted} addDeleted
  */
-async function deleteKey(key, version, { withoutUndo, ignoresChanges }, addDeleted) {
-  const freshness = ignoresChanges ? { headers: FROM_STORE } : { minVersion: version };
-  const entry = await readEntry(key, { ...freshness, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
+async function deleteKey(key, version, { withoutUndo, changedKeys }, addDeleted) {
+  const restless = changedKeys?.get(key) ? await findRestless(key, version) : null;
+  const entry = restless ?? await readEntry(key, { minVersion: version, timeoutMs: VALUES_TIMEOUT_MS }).catch((error) => {
     if (withoutUndo) return null;
     if (error.status === 0 || error.status === 401 || PASSING_PROBLEMS.includes(error.type)) throw error; // as the rest would
     throw new Refusal(`The console cannot read the value to keep it for an undo. ${formatProblem(error)}`, { withoutUndo: true });
   });
-  const removal = entry !== null && (ignoresChanges || entry.version === version) ? { entry } : null;
+  const removal = restless || entry?.version === version ? { entry } : null;
   try {
-    await deleteEntry(key, ignoresChanges ? { exists: true } : { version });
+    await deleteEntry(key, restless ? { exists: true } : { version });
     addDeleted(1, removal);
   } catch (error) {
     if (error.isUncertain) addDeleted(0, removal);
@@ -208,7 +215,9 @@ async function deleteKey(key, version, { withoutUndo, ignoresChanges }, addDelet
     const metadata = await findKey(key);
     if (metadata !== null) {
       updateTree(key, metadata);
-      throw new Refusal(describeChange(key, metadata), { ignoresChanges: true });
+      const isRestless = Boolean(changedKeys?.has(key) && (await findRestless(key, version)));
+      const reason = isRestless ? warnOfRestless("Delete anyway") : describeChange(key, metadata);
+      throw new Refusal(reason, { changedKeys: new Map([[key, isRestless]]) });
     }
   }
   updateTree(key, null);
@@ -224,7 +233,7 @@ async function deleteFolder(prefix, canUndo, addDeleted) {
   try {
     for await (const page of deletePrefix(prefix, canUndo)) addDeleted(page.deleted, page.deletion_id);
   } catch (error) {
-    if (error.isUncertain && canUndo) error.advice = "Some keys may have been deleted. You can restore them in “Deletions”, or try again.";
+    if (error.isUncertain && canUndo) error.advice = "Some keys may have been deleted. You can try again, or restore them in “Deletions” when the node works again.";
     if (error.type !== "/problems/history-full") throw error;
     throw new Refusal(`The node has no room to keep ${error.isUncertain ? "the rest of " : ""}these keys for an undo.`, { withoutUndo: true });
   }
@@ -241,7 +250,7 @@ async function deleteFolder(prefix, canUndo, addDeleted) {
  */
 function showFailures(failures, skipped, total, waivers, needs) {
   const offer = (/** @type {string} */ label, /** @type {keyof Waivers} */ waiver) =>
-    needs[waiver] ? button(label, () => void deleteChecked({ ...waivers, [waiver]: true }), { class: "danger" }) : null;
+    needs[waiver] ? button(label, () => void deleteChecked({ ...waivers, [waiver]: needs[waiver] }), { class: "danger" }) : null;
   const lines = failures.slice(0, MAX_LISTED_FAILURES);
   if (failures.length > lines.length) lines.push(`${failures.length - lines.length} more failed.`);
   if (skipped > 0) lines.push(`The console did not try the remaining ${skipped}.`);
@@ -251,6 +260,6 @@ function showFailures(failures, skipped, total, waivers, needs) {
     `Could not delete ${failures.length + skipped} of ${total}. What is left stays selected.`,
     element("ul", {}, ...lines.map((line) => element("li", {}, line))),
     offer("Delete without undo", "withoutUndo"),
-    offer("Delete anyway", "ignoresChanges"),
+    offer("Delete anyway", "changedKeys"),
   );
 }

@@ -3,14 +3,14 @@
  */
 
 import { ActionQueue } from "./actions.js";
-import { buildKeysUrl } from "./address.js";
+import { buildKeysUrl, parseQuery } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
 import { adviseOtherToken, explainReadOnly, hasScope, isOutsidePrefixes, mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
 import { renderChange, renderConflict } from "./conflict.js";
 import { copy, download } from "./copy.js";
 import { button, byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
-import { FROM_STORE, VALUES_TIMEOUT_MS, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
+import { FROM_STORE, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
 import { getActiveLayer } from "./focus.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
@@ -21,6 +21,7 @@ import { describeChange, hasContent } from "./ownchanges.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
+import { findRestless, warnOfRestless } from "./restless.js";
 import { beginCurlCommand } from "./token.js";
 import { parseTtl } from "./ttl.js";
 import { offerUndo } from "./undo.js";
@@ -58,8 +59,6 @@ import {
  */
 
 const BUSY_POLL_MS = 50;
-/** If others write a key twice within this time, it would probably change again while the user reads about a conflict. */
-const RESTLESS_MS = 10_000;
 /** The node refuses a name, a value, a media type or a time to live with these statuses. */
 const REFUSAL_STATUSES = [400, 403, 413, 414, 415, 422];
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
@@ -94,8 +93,6 @@ let lostSaves = [];
 let openedKey = null;
 /** The entry that somebody else wrote during the edit; null: deleted. @type {Entry | null} */
 let remoteEntry = null;
-/** The last two versions that others have given the open key. @type {string[]} */
-let remoteVersions = [];
 /** The name with which the form for a new key has begun. */
 let suggestedName = "";
 /**
@@ -186,7 +183,9 @@ export async function openKey(key) {
 
 /** @param {string} key */
 function showMissing(key, message = "does not exist") {
-  const create = mayWrite(key) ? element("a", { href: buildKeysUrl("", { new: key }) }, "Create it") : null;
+  const list = new URLSearchParams(byId("back").hash.split("?")[1]);
+  const href = buildKeysUrl(list.get("prefix") ?? "", { new: key }, parseQuery(list));
+  const create = mayWrite(key) ? element("a", { href }, "Create it") : null;
   const versions = button("History", () => void openHistory(key), { class: "small" });
   showError("key-alert", `The key ${formatKey(key)} ${message}.`, element("div", { class: "row" }, create, versions));
 }
@@ -235,7 +234,6 @@ export function closeIfDeleted(isDeleted) {
 /** @param {Entry | "new" | null} entry */
 function show(entry, isUpdate = false) {
   openedKey = null;
-  if (!isUpdate) remoteVersions = [];
   setCurrent(entry);
   ttlField.value = "";
   ttlField.setCustomValidity("");
@@ -301,7 +299,6 @@ function renderTime(date) {
 export async function refreshKey(key, changes) {
   const change = changes?.findLast((change) => change.key === key);
   if (changes !== null && !change) return;
-  if (change && current?.key === key && change.version > current.version) noteRemoteVersion(change.version);
   // Wait for a save in progress, because the feed can report that write before its response arrives, and it would look
   // like somebody else's. Also wait for an open confirmation, which must apply to the version that the user has seen.
   while (isActing()) await sleep(BUSY_POLL_MS);
@@ -317,11 +314,6 @@ export async function refreshKey(key, changes) {
   if (!isUnsaved()) return showRemoteEntry(key, remote);
   remoteEntry = remote;
   showNotice(`${describeRemote(remote)} Your edits are not saved.`);
-}
-
-/** @param {string} version */
-function noteRemoteVersion(version) {
-  if (!remoteVersions.includes(version)) remoteVersions = [...remoteVersions.slice(-1), version];
 }
 
 /**
@@ -419,7 +411,8 @@ function getMediaType({ edited }) {
  */
 async function write(draft, base, override) {
   const baseCondition = base === "new" ? { isNew: true } : { version: base.version };
-  const { condition, expiry, remote } = override ?? { condition: baseCondition, expiry: base.expires_at ?? null };
+  const attempt = override ?? { condition: baseCondition, expiry: base.expires_at ?? null };
+  const { condition, expiry, remote } = attempt;
   const { key, edited, ttlText } = draft;
   const { ttl } = parseTtl(ttlText);
   const entry = {
@@ -433,7 +426,8 @@ async function write(draft, base, override) {
   const removals = remote ? [{ entry: remote, replacement: content }] : [];
 
   // The node accepts an expiry that has passed, and drops the value. Only a condition on the version prevents that.
-  if (condition.version === undefined && hasPassed(entry.expires_at)) return warnOfExpiry(condition);
+  const isVersionChecked = condition.version !== undefined && !condition.mayQueue;
+  if (!isVersionChecked && hasPassed(entry.expires_at)) return warnOfExpiry(condition.exists ? { isNew: true } : condition);
 
   try {
     const saved = { ...entry, version: await writeEntry(content, condition) };
@@ -443,7 +437,7 @@ async function write(draft, base, override) {
     if (error.isUncertain && current === base) lostSaves.push({ draft, content, removals });
     if (error.isUncertain && remote) offerUndo(`${formatKey(key)} may have been replaced.`, removals);
     const retry = async (/** @type {Override} */ next) => currentKey() === key && save(next);
-    await showFailure(error, base, key, { isDelete: false, isRetry: Boolean(remote), retry, repeat: () => write(draft, current) });
+    await showFailure(error, base, key, { isDelete: false, attempt, retry, repeat: () => write(draft, current) });
   }
 }
 
@@ -457,7 +451,6 @@ function showSaved(draft, saved, isShown, removals) {
   lastSaved = saved;
   if (isShown) {
     setCurrent(saved);
-    remoteVersions = [];
     if (ttlField.value === draft.ttlText) ttlField.value = "";
     markValueSaved(draft.edited);
     byId("key-alert").hidden = true;
@@ -564,9 +557,10 @@ async function remove() {
  */
 async function removeEntry(base, override) {
   const { key } = base;
-  const removals = [{ entry: override?.remote ?? base }];
+  const attempt = override ?? { condition: { version: base.version }, expiry: null };
+  const removals = [{ entry: attempt.remote ?? base }];
   try {
-    await deleteEntry(key, override?.condition ?? { version: base.version });
+    await deleteEntry(key, attempt.condition);
     const isShown = current?.key === key; // the editor follows the changes of others
     if (isShown) show(null);
     offerUndo(`Deleted ${formatKey(key)}.`, removals);
@@ -577,7 +571,7 @@ async function removeEntry(base, override) {
       clearNotices();
       return writes.add("Deleting…", () => removeEntry(base, next));
     };
-    await showFailure(error, base, key, { isDelete: true, isRetry: Boolean(override?.remote), retry, repeat: () => removeEntry(current) });
+    await showFailure(error, base, key, { isDelete: true, attempt, retry, repeat: () => removeEntry(current) });
   }
 }
 
@@ -589,16 +583,18 @@ async function removeEntry(base, override) {
  * @param {string} key
  * @param {object} action
  * @param {boolean} action.isDelete
- * @param {boolean} action.isRetry the user has already chosen to ignore one change by somebody else
+ * @param {Override} action.attempt what has failed
  * @param {(override: Override) => Promise<unknown>} action.retry ignores what others have changed
  * @param {() => Promise<void>} action.repeat sends the action again, for the entry that the editor has now
  */
-async function showFailure(error, previous, key, { isDelete, isRetry, retry, repeat }) {
+async function showFailure(error, previous, key, { isDelete, attempt, retry, repeat }) {
   const [name, label] = isDelete ? ["Deleting", "Delete anyway"] : ["Saving", "Save anyway"];
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
   const remote = isConflict ? await readEntry(key).catch((readError) => readError) : error;
   const compare = () => (isDelete ? renderChange(previous, remote) : renderConflict(remote, getEditedValue(), previous.expires_at ?? null));
   const differences = remote?.value ? await compare() : [];
+  const hasChangedAgain = isConflict && remote?.value && attempt.remote;
+  const isRestless = hasChangedAgain && (await findRestless(key, attempt.remote.version)) !== null;
   if (isConflict && current === previous && adoptLostSave(remote)) return repeat();
 
   // A save needs its draft. A deletion does not, so the editor may have a newer version of the key by now.
@@ -619,14 +615,15 @@ async function showFailure(error, previous, key, { isDelete, isRetry, retry, rep
   if (remote instanceof Error) {
     const health = currentHealth();
     const canQueue = health?.can_queue_writes && health.components.queue?.status === "up";
-    const isQueueOffered = canQueue && remote instanceof Problem && remote.status === 503;
+    const isQueueOffered = canQueue && !isConflict && remote instanceof Problem && remote.status === 503;
+    const checked = attempt.remote ? { version: attempt.remote.version } : attempt.condition;
     const retryPrompt = isQueueOffered
       ? [
           "The queue can still take the change, without a check whether somebody else has changed the key.",
-          button(label, () => void retry({ condition: {}, expiry: previous.expires_at ?? null })),
+          button(label, () => void retry({ ...attempt, condition: { ...checked, mayQueue: true } })),
         ]
       : [];
-    showError("key-alert", remote, ...retryPrompt);
+    showError("key-alert", remote, isConflict && CONFLICT_MESSAGE, ...retryPrompt);
     if (remote instanceof Problem && REFUSAL_STATUSES.includes(remote.status)) hideErrorAfterEdit();
     return;
   }
@@ -634,13 +631,10 @@ async function showFailure(error, previous, key, { isDelete, isRetry, retry, rep
   // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
   const getExpiry = (/** @type {Entry | null} */ entry) => (previous === "new" ? null : (entry ?? previous).expires_at);
   const hasExpired = remote === null && hasPassed(getExpiry(remote));
-  if (remote !== null) noteRemoteVersion(remote.version);
-  const [earlier, later] = remoteVersions.map(parseVersionTime);
-  const isRestless = remote !== null && (isRetry || later - earlier < RESTLESS_MS);
 
   const ignoreChanges = async () => {
     // "Undo" needs the value that is about to be replaced.
-    const newest = isRestless ? await readEntry(key, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS }).catch(() => null) : null;
+    const newest = isRestless ? await findRestless(key, remote.version) : null;
     if (newest !== null) return retry({ condition: { exists: true }, expiry: getExpiry(newest), remote: newest });
 
     const condition = remote === null ? { isNew: true } : { version: remote.version };
@@ -651,7 +645,7 @@ async function showFailure(error, previous, key, { isDelete, isRetry, retry, rep
     "key-alert",
     `${message} ${isDelete ? "It was not deleted." : "Your change was not made."}`,
     ...differences,
-    isRestless ? `This key keeps changing, so “${label}” applies to whatever value it has by then.` : null,
+    isRestless ? warnOfRestless(label) : null,
     element(
       "div",
       { class: "row" },

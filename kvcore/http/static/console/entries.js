@@ -28,7 +28,8 @@ const JSON_HEADERS = { "Content-Type": "application/json" };
  * @typedef {object} Condition
  * @property {string} [version] that the key must have
  * @property {boolean} [isNew] the key must not exist
- * @property {boolean} [exists] any version will do, because the key changes faster than the user can decide
+ * @property {boolean} [exists] any version will do: see restless.js
+ * @property {boolean} [mayQueue] if the store is down, the user accepts a write without the rest of this condition
  */
 /**
  * @typedef {object} Version a version as `GET /history` lists it
@@ -104,7 +105,7 @@ export function writeEntry({ key, value, media_type: mediaType, expires_at: expi
   const body = new Blob([/** @type {BlobPart} */ (value)]);
   const content = { value, size: value.length, media_type: mediaType, expires_at: expiresAt, ttl };
   return changeKey(key, content, condition, async () => {
-    const { data } = await write(target, condition, { method: "PUT", headers, body }, requestJson);
+    const { data } = await writeOrQueue(key, target, condition, { method: "PUT", headers, body }, requestJson);
     return data.version;
   });
 }
@@ -184,7 +185,7 @@ function buildPut({ key, value, media_type: mediaType, expires_at: expiresAt }, 
  * @throws {Problem}
  */
 export async function deleteEntry(key, condition) {
-  await changeKey(key, null, condition, () => write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" }));
+  await changeKey(key, null, condition, () => writeOrQueue(key, buildKeyTarget(key, "/kv"), condition, { method: "DELETE" }));
 }
 
 /**
@@ -342,6 +343,29 @@ export async function revertEntry(key, { version, size, media_type: mediaType },
     const { data } = await write("/history/revert", condition, options, requestJson);
     return data.version;
   });
+}
+
+/**
+ * Send a write with its condition. Drop the condition only if the user has agreed, the store is still down, and the
+ * cache does not show that the condition has failed.
+ *
+ * @param {string} key
+ * @param {string} target
+ * @param {Condition} condition
+ * @param {import("./api.js").Options} options
+ * @param {typeof request | typeof requestJson} [sendRequest]
+ */
+async function writeOrQueue(key, target, condition, options, sendRequest) {
+  try {
+    return await write(target, condition, options, sendRequest);
+  } catch (error) {
+    if (!condition.mayQueue || error.status !== 503) throw error;
+  }
+
+  const cached = await readEntry(key, BRIEF).catch(() => null);
+  const hasChanged = cached !== null && cached.version > (condition.version ?? "");
+  if (hasChanged) throw new Problem({ type: "/problems/condition-failed", title: "Condition failed" }, { status: 412 });
+  return write(target, {}, options, sendRequest);
 }
 
 /**

@@ -6,17 +6,21 @@ import { Problem } from "./api.js";
 import { mayWrite } from "./caller.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
+import { download } from "./copy.js";
 import { renderDiff, renderLines, splitLines } from "./diff.js";
 import { button, byId, element, ignoreRepeats, setChildren, setProperties, setText } from "./elements.js";
 import { readEntry, readHistory, readVersion, revertEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, formatTimeSpan, relativeTime, renderKey } from "./format.js";
 import { showError, showPageError, showResult } from "./notices.js";
 import { describeChange } from "./ownchanges.js";
+import { findRestless, warnOfRestless } from "./restless.js";
 
 /** @typedef {import("./entries.js").Version} Version */
 
 const MAX_SHOWN_BYTES = 128 << 10;
 const AUTHOR_CHARACTERS = 60;
+const DROPPED = "/problems/not-in-history";
+const DROPPED_MESSAGE = "That version is no longer kept.";
 
 /** @type {HTMLDialogElement} */
 const dialog = byId("history");
@@ -71,7 +75,7 @@ async function listVersions(wanted) {
   const result = await readHistory(key).catch((error) => error);
   if (sequence !== loadSequence) return;
   setText(byId("history-note"), "");
-  if (result instanceof Error) return showError("history-alert", result);
+  if (result instanceof Error) return showError("history-alert", result, button("Try again", () => void openHistory(key)));
   ({ data: versions, enabled: isEnabled } = result);
   if (!isEnabled)
     setText(byId("history-note"), "This key keeps no versions. To keep them, add its prefix to the setting history.prefixes.");
@@ -83,7 +87,12 @@ async function listVersions(wanted) {
   const input = byId("versions").querySelectorAll("input")[index];
   input.checked = true;
   input.focus();
-  await showVersion(index);
+  await showVersion(index, true);
+}
+
+/** @param {Version} version */
+function isListed(version) {
+  return versions.some((each) => each.version === version.version);
 }
 
 /**
@@ -109,7 +118,7 @@ function renderVersion({ time, author, deleted, size }, index) {
 /** Return the version that the key has now, or undefined if it does not exist. */
 function getCurrent() {
   const [newest] = versions;
-  return newest.deleted || hasPassed(newest.expires_at) ? undefined : newest;
+  return !newest || newest.deleted || hasPassed(newest.expires_at) ? undefined : newest;
 }
 
 /**
@@ -126,8 +135,11 @@ function describeRestoredExpiry({ time, expires_at: expiresAt }) {
   return `If you restore this version, the key expires in ${formatTimeSpan(ttlS)}${change}.`;
 }
 
-/** @param {number} index */
-async function showVersion(index) {
+/**
+ * @param {number} index
+ * @param {boolean} isListFresh
+ */
+async function showVersion(index, isListFresh = false) {
   loadSequence += 1;
   const sequence = loadSequence;
   selected = index;
@@ -146,13 +158,18 @@ async function showVersion(index) {
   const expiry = byId("restore").disabled || byId("restore").hidden ? "" : describeRestoredExpiry(version);
   Object.assign(byId("restore-expiry"), { textContent: expiry, hidden: expiry === "" });
   byId("diff").ariaBusy = "true";
-  const rows = await renderValue(version, other).catch((error) => {
+  const result = await renderValue(version, other).catch((error) => {
     if (!(error instanceof Problem)) throw error;
-    return [`Cannot read this version. ${error.title}: ${error.detail}`];
+    return error;
   });
   if (sequence !== loadSequence) return;
   byId("diff").ariaBusy = null;
-  setChildren(byId("diff"), ...rows);
+  setChildren(byId("diff"), ...(result instanceof Problem ? [`Cannot read this version. ${result.title}: ${result.detail}`] : result));
+
+  // Newer versions push the oldest out while the dialog is open.
+  if (result.type !== DROPPED || isListFresh) return;
+  await listVersions(version);
+  if (!isListed(version)) showError("history-alert", DROPPED_MESSAGE);
 }
 
 /**
@@ -163,11 +180,27 @@ async function showVersion(index) {
 async function renderValue(version, other) {
   if (version.deleted && other === null) return ["The key was deleted."];
   const [before, after] = await Promise.all([readLines(other), readLines(version)]);
-  if (after === null) return [`This value is too large to show, or is not text. It has ${formatBytes(version.size)}.`];
+  if (after === null)
+    return [
+      element("p", {}, `This value is too large to show, or is not text. It has ${formatBytes(version.size)}.`),
+      button("Download", () => void downloadVersion(key, version)),
+    ];
   if (other === null) return renderLines(after);
   if (before === null) return ["The other value is too large to compare, or is not text.", ...renderLines(after)];
   const rows = renderDiff(before, after);
   return rows.length > 0 ? rows : [version.deleted ? "The key was deleted." : "No line differs."];
+}
+
+/**
+ * @param {string} name
+ * @param {Version} version
+ */
+async function downloadVersion(name, { version }) {
+  try {
+    download(new Blob([await readVersion(name, version)]), name);
+  } catch (error) {
+    showError("history-alert", error);
+  }
 }
 
 /**
@@ -185,9 +218,9 @@ async function readLines(version) {
  * Restore a version, unless the key has changed since its versions were listed.
  *
  * @param {Version} version
- * @param {boolean} ignoresChanges
+ * @param {{isRestless: boolean}} [conflict] that the last attempt has met
  */
-async function restore(version, ignoresChanges = false) {
+async function restore(version, conflict) {
   const [name, current, since] = [key, getCurrent(), listedAt];
   if (restoring.has(name)) return showError("history-alert", "A restore of this key is still running. Wait for its result.");
   if (!isEnabled && current && !(await confirmAction("Restore", "The current value will be lost."))) return;
@@ -198,17 +231,23 @@ async function restore(version, ignoresChanges = false) {
   restoring.add(name);
   byId("history-alert").hidden = true;
   try {
-    await revertEntry(name, version, !current ? { isNew: true } : ignoresChanges ? { exists: true } : { version: current.version });
+    const restless = current && conflict?.isRestless ? await findRestless(name, current.version) : null;
+    await revertEntry(name, version, !current ? { isNew: true } : restless ? { exists: true } : { version: current.version });
     if (isShown()) dialog.close();
     showResult(`Restored ${formatKey(name)} as it was on ${formatDateTime(new Date(version.time))}.`);
     onRestore(name);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
-    const message = isConflict ? `${await describeConflict(name, since)} Nothing was restored.` : error;
-    const retry = isConflict ? button("Restore anyway", () => void restore(version, true)) : null;
-    if (isShown()) showError("history-alert", message, retry);
+    const isDropped = error.type === DROPPED;
+    const isRestless = Boolean(isConflict && conflict && current && (await findRestless(name, current.version)));
+    const reason = isConflict ? await describeConflict(name, since) : isDropped ? DROPPED_MESSAGE : null;
+    const message = reason ? `${reason} Nothing was restored.` : error;
+    if (reason && isShown()) await listVersions(version);
+
+    const retry = button("Restore anyway", () => void restore(version, { isRestless }));
+    const offer = isListed(version) ? [isRestless && warnOfRestless("Restore anyway"), retry] : [DROPPED_MESSAGE];
+    if (isShown()) showError("history-alert", message, ...(isConflict ? offer : []));
     else showPageError(`Restoring ${formatKey(name)}`, message);
-    if (isConflict && isShown()) void listVersions(version);
   }
   restoring.delete(name);
 }

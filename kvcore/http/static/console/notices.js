@@ -31,6 +31,8 @@ let undos = [];
 let result = "";
 /** @type {Set<Task>} */
 const tasks = new Set();
+/** The titles of the messages that hold the only copy of values. @type {Map<Element, string>} */
+const lastingErrors = new Map();
 
 /** Connect the buttons, check the errors after each edit, and tell the style sheet how much space the result takes. */
 export function startNotices() {
@@ -40,7 +42,8 @@ export function startNotices() {
   byId("dismiss-all").addEventListener("click", () => dismiss(undos.length));
   addEventListener("beforeunload", (event) => {
     const isConfirmed = document.body.hidden; // a change of token has asked already
-    if (!isConfirmed && (tasks.size > 0 || undos.some((undo) => undo.isOnlyCopy))) event.preventDefault();
+    const hasOnlyCopy = lastingErrors.size > 0 || undos.some((undo) => undo.isOnlyCopy);
+    if (!isConfirmed && (tasks.size > 0 || hasOnlyCopy)) event.preventDefault();
   });
 
   const bar = byId("result-bar");
@@ -91,9 +94,9 @@ export async function runTask(name, work) {
   }
 }
 
-/** Return a line for each task and each "Undo" that a reload of the page would end. */
+/** Return a line for each task, each "Undo" and each lasting error that a reload of the page would end. */
 export function listUnfinished() {
-  return [...Array.from(tasks, ({ name }) => name), ...undos.map(({ text }) => `Undo: ${text}`)];
+  return [...Array.from(tasks, ({ name }) => name), ...undos.map(({ text }) => `Undo: ${text}`), ...lastingErrors.values()];
 }
 
 function renderBar() {
@@ -191,6 +194,25 @@ export function showPageError(action, error, ...paragraphs) {
   const alert = element("div", { class: "alert", role: "alert", click: close }, heading, ...renderError(error, paragraphs));
   byId("page-alerts").prepend(alert);
   alert.scrollIntoView({ block: "nearest" });
+}
+
+/**
+ * Show a message at the top of the page whose buttons hold the only copy of values. Return the function that closes it.
+ * Until then, the page asks before it is closed or gets another token.
+ *
+ * @param {string} title
+ * @param {unknown} error
+ * @param {...Child} paragraphs
+ */
+export function showLastingError(title, error, ...paragraphs) {
+  const alert = element("div", { class: "alert", role: "alert" }, element("h2", {}, title), ...renderError(error, paragraphs));
+  lastingErrors.set(alert, title);
+  byId("page-alerts").prepend(alert);
+  alert.scrollIntoView({ block: "nearest" });
+  return () => {
+    lastingErrors.delete(alert);
+    alert.remove();
+  };
 }
 
 /**

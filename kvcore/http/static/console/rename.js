@@ -4,10 +4,11 @@
 
 import { Problem } from "./api.js";
 import { button, byId, setChildren, setText } from "./elements.js";
-import { FROM_STORE, VALUES_TIMEOUT_MS, copyEntry, readEntry } from "./entries.js";
+import { VALUES_TIMEOUT_MS, copyEntry, readEntry } from "./entries.js";
 import { getFolder } from "./folders.js";
 import { formatBytes, formatKey, renderKey } from "./format.js";
 import { showError, showPageError } from "./notices.js";
+import { findRestless, warnOfRestless } from "./restless.js";
 import { offerUndo } from "./undo.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
@@ -69,7 +70,7 @@ function showBusy() {
  * @param {Task} task
  * @param {string} name
  * @param {Entry} [replaced] the entry that has this name now, if the user has agreed to replace it
- * @param {boolean} replacesNewest the user has agreed to replace any later version of that entry too
+ * @param {boolean} replacesNewest the user has agreed to replace a later version too, while the key keeps changing
  */
 async function submit(task, name, replaced, replacesNewest = false) {
   if (task.isBusy) return; // the same request is running, because the name cannot be edited meanwhile
@@ -84,8 +85,8 @@ async function submit(task, name, replaced, replacesNewest = false) {
     const source = lost?.source ?? (await readEntry(task.key, { timeoutMs: VALUES_TIMEOUT_MS }));
     if (source === null) return showFailure(task, `The key ${formatKey(task.key)} no longer exists.`);
 
-    const target = replacesNewest ? await readEntry(name, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS }) : replaced;
-    await copy(task, name, source, target ?? lost?.replaced);
+    const newest = replacesNewest ? await findRestless(name, replaced.version) : null;
+    await copy(task, name, source, newest ?? replaced ?? lost?.replaced);
   } catch (error) {
     const isConflict = error instanceof Problem && error.status === 412;
     if (isConflict) await showConflict(task, name, replaced).catch((readError) => showFailure(task, readError));
@@ -128,8 +129,9 @@ async function showConflict(task, name, replaced) {
   const existing = await readEntry(name, { timeoutMs: VALUES_TIMEOUT_MS });
   if (existing === null) return showFailure(task, "Somebody else changed the key at the same moment. Try again.");
 
-  const isRestless = replaced !== undefined && replaced.version !== existing.version;
-  const remark = isRestless ? " That key keeps changing, so the button replaces whatever value it has by then." : "";
+  const hasChangedAgain = replaced !== undefined && replaced.version !== existing.version;
+  const isRestless = hasChangedAgain && (await findRestless(name, replaced.version)) !== null;
+  const remark = isRestless ? ` ${warnOfRestless("Replace that key")}` : "";
   showFailure(
     task,
     `The key ${formatKey(name)} already exists, with a value of ${formatBytes(existing.size)}. Nothing was changed.${remark}`,

@@ -154,7 +154,7 @@ export class Snapshot {
       this.#unreadableKeys.delete(item.key);
       if (text === null) {
         const entry = await this.#readAgain(item.key);
-        text = entry ? encodeLine(entry, `"value_base64":"${encodeBase64(entry.value)}"`) : "";
+        text = entry ? encodeEntry(entry) : "";
         expiresAt = entry?.expires_at ?? null;
         isExact &&= entry?.version === item.version || this.#unreadableKeys.has(item.key);
       }
@@ -281,6 +281,15 @@ function encodeListedKey(item, json) {
 
   const fitsInLine = json === json.trim() && !/[\r\n]/.test(json);
   return encodeLine(item, fitsInLine ? `"value":${json}` : `"value_base64":"${encodeBase64(bytes)}"`);
+}
+
+/**
+ * Return the line of an entry.
+ *
+ * @param {import("./entries.js").Entry} entry
+ */
+export function encodeEntry(entry) {
+  return encodeLine(entry, `"value_base64":"${encodeBase64(entry.value)}"`);
 }
 
 /**

@@ -8,12 +8,13 @@
 import { Problem } from "./api.js";
 import { hasPassed } from "./clock.js";
 import { confirmAction } from "./confirm.js";
-import { download } from "./copy.js";
 import { button, byId, element } from "./elements.js";
 import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry, undoDeletion, undoRename, writeEntry } from "./entries.js";
 import { formatCount, formatKey, formatSentence } from "./format.js";
 import { clearNotices, runTask, showError, showResult } from "./notices.js";
 import { hasContent } from "./ownchanges.js";
+import { findRestless } from "./restless.js";
+import { showSkipped } from "./skipped.js";
 import { showOwnChanges } from "./tree.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
@@ -23,8 +24,10 @@ import { showOwnChanges } from "./tree.js";
  * @property {Entry} entry what the key had before
  * @property {import("./ownchanges.js").Content} [replacement] what the key has got instead; missing for a deletion
  * @property {string} [movedFrom] the key that a rename has taken the replacement from
- * @property {boolean} [ignoresChanges] the user wants the entry back, whatever the key has now
+ * @property {Obstacle} [obstacle] "Restore anyway" may replace this entry
  */
+/** @typedef {Entry & {isRestless: boolean}} Obstacle a later write that has made an undo skip its key */
+/** @typedef {UndoPage & {obstacle?: Obstacle, replaced?: Entry}} Outcome `replaced`: the obstacle that has given way */
 /** @typedef {string | Removal} Deleted a string is the id of a deletion by prefix */
 
 const MAX_LISTED_KEYS = 10;
@@ -55,10 +58,10 @@ export async function undo(deleted) {
   let [restored, restoredBefore, skipped] = [0, 0, 0];
   /** The deletions with covered keys, and the later deletions that cover them. @type {Set<string>} */
   const overlapping = new Set();
-  /** The skipped entries that only this page has. @type {Entry[]} */
-  const unsaved = [];
-  /** The same, if only a later write is in their way. @type {Removal[]} */
-  const overwritten = [];
+  /** The skipped entries, which only this page has. @type {Removal[]} */
+  const unrestored = [];
+  /** What "Restore anyway" has replaced. @type {Removal[]} */
+  const replaced = [];
   let isNeedless = true;
 
   const restoreAll = async (/** @type {(text: string) => void} */ showProgress) => {
@@ -70,8 +73,8 @@ export async function undo(deleted) {
         restored += page.restored;
         restoredBefore += page.already_restored;
         skipped += page.skipped;
-        if (page.skipped > 0 && typeof rest[0] !== "string") unsaved.push(rest[0].entry);
-        if (typeof rest[0] !== "string" && rest[0].movedFrom === undefined && page.skipped_keys[0]?.reason === "changed") overwritten.push(rest[0]);
+        if (page.skipped > 0 && typeof rest[0] !== "string") unrestored.push({ ...rest[0], obstacle: page.obstacle });
+        if (page.replaced) replaced.push({ entry: page.replaced, replacement: rest[0].entry });
         for (const { key, reason, detail, covered_by: laterId } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
           lines.push(`${formatKey(key)}: ${laterId ? "A later deletion covers it." : formatSentence(detail) || REASONS[reason]}`);
         for (const { covered_by: laterId } of page.skipped_keys) if (laterId) overlapping.add(laterId).add(rest[0]);
@@ -87,25 +90,26 @@ export async function undo(deleted) {
   });
 
   if (skipped > lines.length && lines.length > 0) lines.push(`${(skipped - lines.length).toLocaleString("en")} more.`);
-  const downloadAll = () => unsaved.forEach(({ key, value }) => download(new Blob([value]), key));
   const report = [
     skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
     lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
     overlapping.size > 0 ? button("Undo the later deletion too", () => void undoNewestFirst([...overlapping])) : null,
-    overwritten.length > 0 ? button("Restore anyway", () => void undoAnyway(overwritten), { class: "danger" }) : null,
-    unsaved.length > 0 ? button(`Download ${formatCount(unsaved.length, "old value")}`, downloadAll) : null,
   ];
+  if (unrestored.length > 0) showSkipped(unrestored, report.splice(0), (removals) => void undo(removals));
+  if (replaced.length > 0) offerUndo(`Replaced the current value of ${formatCount(replaced.length, "key")}.`, replaced);
+
+  const hasAlert = Boolean(failure || report[0]);
   const isInList = !byId("view-deletions").hidden;
   const alertId = isInList ? "deletions-alert" : "delete-alert";
   // The other alert is above the tree, which another view or an open key can hide.
-  if ((failure || skipped > 0) && !isInList && !byId("browser").checkVisibility()) await showTreeView();
+  if (hasAlert && !isInList && !byId("browser").checkVisibility()) await showTreeView();
   const doubt = failure?.isUncertain ? ", and perhaps more" : "";
   const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
   const remark = restoredBefore > 0 ? ` An earlier undo had restored ${formatCount(restoredBefore, "key")}.` : "";
   if (isNeedless && !failure) showResult("There is nothing to undo, because the change was not made.");
   else offerUndo(`Restored ${formatCount(restored, "key")}${doubt}.${remark}${advice}`, rest);
   if (failure) showError(alertId, failure, ...report);
-  else if (skipped > 0) showError(alertId, ...report);
+  else if (hasAlert) showError(alertId, ...report);
   document.dispatchEvent(new Event("keysrestored"));
   await showOwnChanges();
   if (rest.length > 0) byId("undo").focus();
@@ -115,12 +119,6 @@ export async function undo(deleted) {
 async function undoNewestFirst(ids) {
   const text = "This also restores all keys of the later deletion, which somebody else may have wanted to delete.";
   if (await confirmAction("Restore", text)) await undo(ids.sort().reverse());
-}
-
-/** @param {Removal[]} removals */
-async function undoAnyway(removals) {
-  const text = `The current value of ${formatCount(removals.length, "key")} will be lost.`;
-  if (await confirmAction("Restore", text)) await undo(removals.map(({ entry }) => ({ entry, ignoresChanges: true })));
 }
 
 /** Go to the tree. Resolves after the view has changed, because that change removes all messages. */
@@ -135,25 +133,32 @@ function showTreeView() {
  * Write an entry again, unless it has expired or its key has changed since.
  *
  * @param {Removal} removal
- * @returns {Promise<UndoPage | null>} null: the key still has the entry, because the change has never reached the node
+ * @returns {Promise<Outcome | null>} null: the key still has the entry, because the change has never reached the node
  */
-async function writeBack({ entry, replacement, movedFrom, ignoresChanges }) {
+async function writeBack({ entry, replacement, movedFrom, obstacle }) {
   const nothing = { restored: 0, already_restored: 0, skipped: 0, skipped_keys: [] };
   const skip = (/** @type {string} */ reason, detail = "") => ({ ...nothing, skipped: 1, skipped_keys: [{ key: entry.key, reason, detail }] });
   if (hasPassed(entry.expires_at)) return skip("expired");
 
   const readPresent = () => readEntry(entry.key, { headers: FROM_STORE, timeoutMs: VALUES_TIMEOUT_MS });
-  const leave = (/** @type {Entry | null} */ present, detail = "") => {
+  const leave = async (/** @type {Entry | null} */ present, detail = "") => {
     if (present?.version === entry.version) return null;
-    return hasContent(present, entry) ? { ...nothing, already_restored: 1 } : skip("changed", detail);
+    if (hasContent(present, entry)) return { ...nothing, already_restored: 1, replaced: obstacle };
+    if (present === null || movedFrom !== undefined) return skip("changed", detail);
+
+    const isRestless = obstacle !== undefined && (await findRestless(entry.key, obstacle.version)) !== null;
+    return { ...skip("changed", detail), obstacle: { ...present, isRestless } };
   };
-  const present = replacement || ignoresChanges ? await readPresent() : null;
-  if (present !== null && !ignoresChanges && (present.version === entry.version || !hasContent(present, replacement)))
-    return leave(present, "it has changed again");
+  const isExpected = (/** @type {Entry} */ present) =>
+    obstacle ? present.version === obstacle.version : present.version !== entry.version && hasContent(present, replacement);
+
+  const restless = obstacle?.isRestless ? await findRestless(entry.key, obstacle.version) : null;
+  const present = restless ?? (replacement || obstacle ? await readPresent() : null);
+  if (present !== null && restless === null && !isExpected(present)) return leave(present, "it has changed again");
 
   const movesBack = present !== null && movedFrom !== undefined;
   try {
-    const condition = present === null ? { isNew: true } : ignoresChanges ? { exists: true } : { version: present.version };
+    const condition = present === null ? { isNew: true } : restless ? { exists: true } : { version: present.version };
     const version = await (movesBack ? undoRename(entry, present, movedFrom) : writeEntry(entry, condition));
     // After a lost response, `writeEntry` takes a key that already has the content for a success.
     if (version === entry.version) return null;
@@ -163,5 +168,5 @@ async function writeBack({ entry, replacement, movedFrom, ignoresChanges }) {
     if (movesBack) throw new Problem({ title: "Cannot undo the rename", detail: `Rename or delete the new key ${formatKey(movedFrom)} first.` });
     return leave(await readPresent());
   }
-  return { ...nothing, restored: movesBack ? 2 : 1 };
+  return { ...nothing, restored: movesBack ? 2 : 1, replaced: obstacle && present };
 }
