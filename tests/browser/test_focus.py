@@ -58,3 +58,26 @@ def test_the_focus_stays_in_a_dialog_and_in_the_list(console: Console, client: C
         # Anything may draw the tree again while it is still empty, such as a change from the feed.
         console.page.locator("#show-values").dispatch_event("change")
     expect(console.item("b")).to_be_focused()
+
+
+def test_a_key_named_like_its_folder_keeps_the_focus(console: Console, client: Client, key: str) -> None:
+    """Otherwise Delete would ask for the whole folder."""
+    client.put_many({f"{key}/a/": 1, f"{key}/a/b": 1}, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    console.item("a/").click()
+    console.item(f"{key}/a/").focus()
+    client.put(f"{key}/a/c", 1, ack="stored")
+    expect(console.item("c")).to_be_visible()
+    console.page.keyboard.press("Delete")
+    expect(console.dialog("Delete")).to_contain_text("Delete 1 key?")
+
+
+def test_a_cancelled_delete_leaves_no_key_selected(console: Console, client: Client, key: str) -> None:
+    """Otherwise the next Delete would ask for that key again, and not for the key with the focus."""
+    client.put_many({f"{key}/{name}": 1 for name in "ab"}, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    for name in "ab":
+        console.item(name).press("Delete")
+        expect(console.dialog("Delete").get_by_role("listitem")).to_have_text([f"{key}/{name}"])
+        console.press("Cancel")
+        expect(console.button("Delete selected")).to_be_hidden()

@@ -157,3 +157,17 @@ def test_a_finished_search_offers_the_matches_that_it_has_no_room_for(
     expect(console.search_status).to_have_text("More keys match than these 100")
     console.press("Continue")
     expect(console.search_status).to_have_text("150 keys found, 150 searched")
+
+
+@pytest.mark.slow
+def test_starts_with_stays_in_the_open_folder(console: Console, client: Client, key: str) -> None:
+    """So do an empty text, and the link that creates a missing key."""
+    fill(console, client, key, ["apple", "banana"])
+    items = console.tree.get_by_role("treeitem")
+    for text, names in (("a", ["apple"]), (f"{key}/b", ["banana"]), ("", ["apple", "banana"])):
+        console.find(text)
+        expect(items).to_have_text(names)
+
+    console.open(f"keys?prefix={key}/&key={key}/cherry")
+    console.page.get_by_role("link", name="Create it").click()
+    expect(console.page).to_have_url(f"{console.url}/#keys?prefix={key}/&new={key}/cherry")

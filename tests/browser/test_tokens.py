@@ -76,7 +76,7 @@ def test_a_token_for_some_prefixes_opens_on_them(auth_console: Console) -> None:
     console.read("user-1", "2")
     expect(console.tree.locator("[aria-selected=true]")).to_have_text("user-1")
     assert refused == []
-    console.find("other/")
+    console.open("keys?prefix=other/")
     expect(console.alert).to_contain_text("keys that begin with “team/” or “user-”")
 
 

@@ -40,7 +40,7 @@ let selection = {};
 export function startKeys() {
   rememberChoice(byId("flat"));
   rememberChoice(byId("show-values"));
-  startTree(() => void deleteChecked());
+  startTree(() => deleteChecked());
   startEditor(onChange);
   startHistory((key) => void showRestored(key));
   byId("search").addEventListener("submit", (/** @type {Event} */ event) => {
@@ -49,9 +49,7 @@ export function startKeys() {
     const text = searchField.value;
     const folder = search?.within ?? getAllowedFolder(prefix);
     const [nextPrefix, nextSearch] =
-      searchMode.value === "prefix"
-        ? [text, text === "" ? null : { within: text.startsWith(folder) ? folder : getWidestPrefix(text) }]
-        : [folder, text === "" ? null : { [searchMode.value]: text }];
+      text === "" ? [folder, null] : searchMode.value === "prefix" ? resolveBeginning(text, folder) : [folder, { [searchMode.value]: text }];
     if (nextPrefix === prefix && isSameQuery(nextSearch, search)) void reloadTree();
     else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
   });
@@ -68,6 +66,19 @@ export function startKeys() {
     event.preventDefault();
     searchField.focus();
   });
+}
+
+/**
+ * Return the prefix and the query for "Starts with". In the folder `orders/`, both `20` and `orders/20` mean `orders/20`.
+ *
+ * @param {string} text
+ * @param {string} folder
+ */
+function resolveBeginning(text, folder) {
+  // A token with several prefixes has no view of all keys, from which its user could search the other prefixes.
+  const isTop = getLimitingPrefixes().includes(folder);
+  const within = isTop && !text.startsWith(folder) ? getWidestPrefix(text) || folder : folder;
+  return [text.startsWith(within) ? text : within + text, { within }];
 }
 
 function guessMode() {

@@ -109,7 +109,7 @@ let query = null;
 let search = null;
 /** The key that is open. @type {string | null} */
 let selectedKey = null;
-/** The name of the row that Tab reaches. */
+/** The name of the row that Tab reaches: a key, or the result of `getRowName` for a folder. */
 let activeName = "";
 /** The keys and folders to delete. A folder stands for everything in it. @type {WeakSet<Item>} */
 const checked = new WeakSet();
@@ -127,7 +127,7 @@ const labels = new WeakMap();
 /**
  * Connect the keyboard and the buttons.
  *
- * @param {() => void} onDelete called when the user wants to delete what is checked
+ * @param {() => Promise<unknown>} onDelete called when the user wants to delete what is checked; false: cancelled
  */
 export function startTree(onDelete) {
   tree.addEventListener("keydown", (event) => onCheckKeyDown(event, onDelete) || onKeyDown(event));
@@ -232,6 +232,15 @@ function checkAgain() {
 /** @param {Item} item */
 function getName(item) {
   return item instanceof Folder ? item.prefix : item.key;
+}
+
+/**
+ * Return what identifies the row of an item. A key can have the name of its folder, such as `a/`.
+ *
+ * @param {Item} item
+ */
+function getRowName(item) {
+  return item instanceof Folder ? `${item.prefix}\0folder` : item.key;
 }
 
 /**
@@ -425,8 +434,8 @@ async function listMore(folder) {
     await folder.enqueue(async () => {
       if (folder.pages !== pages) return; // an earlier call has listed this page
       const { items, cursor } = await listFolder(folder.prefix, folder.cursor, { isFlat: folder.isFlat });
-      if (folder.isListed) activeName = [...items.keys()][0] ?? activeName;
       for (const [name, metadata] of items) setItem(folder, name, metadata);
+      if (folder.isListed && items.size > 0) activeName = getRowName(folder.items.get([...items.keys()][0]));
       Object.assign(folder, { cursor, pages: pages + 1, lastName: [...items.keys()].at(-1) ?? folder.lastName });
       folder.isRestChecked &&= cursor !== null;
     });
@@ -514,7 +523,7 @@ async function reloadFolder(folder) {
     const last = [...items.keys()].at(-1) ?? "";
     for (const [name, item] of folder.items) {
       // New keys can push an entry off the last page. It stays if it is in use.
-      const isInUse = name === activeName || name === selectedKey || checked.has(item) || (item instanceof Folder && item.isOpen);
+      const isInUse = getRowName(item) === activeName || name === selectedKey || checked.has(item) || (item instanceof Folder && item.isOpen);
       if (!items.has(name) && !(isInUse && cursor !== null && name > last)) folder.items.delete(name);
     }
     for (const [name, metadata] of items) setItem(folder, name, metadata);
@@ -656,19 +665,32 @@ function renderHead() {
  * Handle the keyboard shortcuts that check and delete. Return true if the event was such a shortcut.
  *
  * @param {KeyboardEvent} event
- * @param {() => void} onDelete
+ * @param {() => Promise<unknown>} onDelete
  */
 function onCheckKeyDown(event, onDelete) {
   const link = /** @type {HTMLElement} */ (event.target);
   if (event.key === " " && rowItems.has(link)) toggleChecked(link, event.shiftKey);
   else if (event.key.toLowerCase() === "a" && (event.ctrlKey || event.metaKey)) checkAll(true);
   else if (event.key === "Escape") checkAll(false);
-  else if (event.key === "Delete" || event.key === "Backspace") {
-    if (getChecked().length === 0) toggleChecked(link, false);
-    onDelete();
-  } else return false;
+  else if (event.key === "Delete" || event.key === "Backspace") void deleteFromKeyboard(link, onDelete);
+  else return false;
   event.preventDefault();
   return true;
+}
+
+/**
+ * Delete what is checked, or else the row with the focus.
+ *
+ * @param {HTMLElement} link
+ * @param {() => Promise<unknown>} onDelete
+ */
+async function deleteFromKeyboard(link, onDelete) {
+  const isFocusMeant = getChecked().length === 0;
+  if (isFocusMeant) toggleChecked(link, false);
+
+  // If the row stayed checked, the next Delete would ask for this row again, wherever the focus is by then.
+  const isCancelled = (await onDelete()) === false;
+  if (isFocusMeant && isCancelled) checkAll(false);
 }
 
 // --- rows -----------------------------------------------------------------------------------------------------------
@@ -874,7 +896,7 @@ function moreRow(folder, count, level) {
  * @param {number} level
  */
 function itemRow(item, create, name, level) {
-  const rowElement = row(item, create, name, level);
+  const rowElement = row(item, create, getRowName(item), level);
   const link = /** @type {HTMLElement} */ (rowElement.children[0]);
   if (rowItems.has(link) || !(item instanceof Folder ? mayWritePrefix(name) : mayWrite(name))) return rowElement;
   rowItems.set(link, item);
