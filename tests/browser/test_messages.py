@@ -1,11 +1,14 @@
 """The console's times, errors and results are true, and do not get in the way."""
 
+import json
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
 import pytest
-from playwright.sync_api import Locator, expect
+from playwright.sync_api import Locator, Route, expect
 
+from deploy.nginx.error_pages import ERROR_PAGES
 from kvcore.client import Client
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.poison_node import PoisonNode
@@ -147,3 +150,36 @@ def test_an_export_says_what_reads_its_file(console: Console, client: Client, ke
     console.page.locator("#export-all").evaluate("(button) => { button.click(); button.click(); }")
     expect(console.result).to_contain_text("kvctl import")
     expect(console.alert).to_be_hidden()
+
+
+def fail_as_proxy(route: Route) -> None:
+    """Respond as our NGINX does when no node responds."""
+    route.fulfill(status=503, json=json.loads(ERROR_PAGES[0].body) | {"outcome": "unknown"})
+
+
+def test_a_failed_poll_asks_nothing_of_the_user(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """The user has sent no request, and has changed nothing."""
+    console = open_console(node.url, "status", polls_fast=True)
+    expect(console.verdict).to_contain_text("healthy")
+    console.page.route(re.compile("/(health|metrics|admin)"), fail_as_proxy)
+    expect(console.verdict).to_contain_text("No node responded")
+    expect(console.page.locator("#live-note")).to_contain_text("no node responded")
+    assert not re.search("again|change may", console.page.locator("#view-status").inner_text())
+
+
+@pytest.mark.parametrize(("view", "target"), [("settings", "**/admin/config"), ("history", "**/history?*")])
+def test_a_failed_read_can_be_repeated(console: Console, key: str, view: str, target: str) -> None:
+    """These views have no "Reload". A read cannot have changed anything."""
+    console.page.route(target, fail_as_proxy, times=1)
+    if view == "settings":
+        console.open(view)
+    else:
+        console.open_key(key)
+        console.press("History")
+
+    alert = console.alert.filter(has_text="no node responded")
+    expect(alert).to_be_visible()
+    expect(alert).not_to_contain_text("may have been made")
+    console.press("Try again")
+    expect(console.page.get_by_text("history.prefixes").first).to_be_visible()
+    expect(alert).to_have_count(0)

@@ -368,3 +368,9 @@ def test_a_failed_listing_does_not_hide_a_doubtful_revocation(open_console: Cons
         console.confirm("Revoke")
         expect(console.page.get_by_role("table", name="Tokens")).to_be_hidden()
         expect(console.alert).to_contain_text("may have been made")
+        expect(console.alert).not_to_contain_text("list")
+
+    console.press("Try again")
+    console.confirm("Revoke")
+    expect(console.result).to_have_text("That token was already revoked.")
+    expect(console.alert).to_have_count(0)

@@ -6,6 +6,8 @@ import { followNodeClock } from "./clock.js";
 import { askForToken, currentToken } from "./token.js";
 
 const TIMEOUT_MS = 15_000;
+/** The node and our NGINX tell programs to repeat a request. The console gives its own advice, and a poll needs none. */
+const RETRY_ADVICE = /: send the (same )?request again.*/;
 
 let lastSuccessAt = -Infinity;
 
@@ -69,6 +71,8 @@ export async function request(target, options = {}) {
     scope: options.scope,
   };
   const document = await response.json().catch(() => null);
+  if (typeof document?.detail === "string") document.detail = document.detail.replace(RETRY_ADVICE, "");
+  if (document?.outcome && (options.method ?? "GET") === "GET") document.outcome = ""; // a read changes nothing
   throw new Problem(
     document ?? {
       title: `Status ${response.status}`,

@@ -3,7 +3,7 @@
  */
 
 import { requestJson } from "./api.js";
-import { byId, element, setChildren } from "./elements.js";
+import { button, byId, element, setChildren } from "./elements.js";
 import { formatBytes, formatCount, formatTimeSpan, renderAddresses, renderCode } from "./format.js";
 import { showError } from "./notices.js";
 
@@ -38,6 +38,7 @@ export function startSettings() {
 
 /** Load and show the settings and plugins. */
 export async function showSettings() {
+  byId("settings-alert").hidden = true;
   try {
     const [settings, plugins] = await Promise.all([
       requestJson("/admin/config", { scope: "admin" }),
@@ -51,7 +52,7 @@ export async function showSettings() {
     showMatching();
   } catch (error) {
     byId("all-settings").hidden = true;
-    showError("settings-alert", error);
+    showError("settings-alert", error, button("Try again", () => void showSettings()));
   }
   byId("settings-note").hidden = true;
 }

@@ -192,7 +192,7 @@ async function revoke(token) {
   const warning = isOwn(token) ? " You are using this token yourself, so the console will ask for another token." : "";
   if (!(await confirmAction("Revoke", `Revoke the token “${name}”? ${effect} You cannot undo this.${warning}`))) return;
 
-  await change(`/admin/tokens?${new URLSearchParams({ name })}`, { method: "DELETE" }, `Revoked the token “${name}”.`);
+  await change(`/admin/tokens?${new URLSearchParams({ name })}`, { method: "DELETE" }, `Revoked the token “${name}”.`, () => revoke(token));
 }
 
 async function reset() {
@@ -202,7 +202,7 @@ async function reset() {
   if (!(await confirmAction("Reset", text))) return;
 
   const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: "{}" };
-  await change("/admin/tokens/reset", options, "Removed the damaged tokens. You can create tokens again.");
+  await change("/admin/tokens/reset", options, "Removed the damaged tokens. You can create tokens again.", reset);
 }
 
 /**
@@ -211,16 +211,18 @@ async function reset() {
  * @param {string} target
  * @param {import("./api.js").Options} options
  * @param {string} result what to say if it succeeds
+ * @param {() => Promise<void>} repeat asks and sends again. During an outage, the list with the usual button is hidden.
  */
-async function change(target, options, result) {
+async function change(target, options, result, repeat) {
   clearNotices();
   try {
     await requestJson(target, { ...options, scope: "admin" });
     showResult(result);
     if (byId("tokens").tBodies[0].rows.length === 1) filter.value = ""; // nothing would match any more
   } catch (error) {
-    if (error.isUncertain) error.advice = "The change may have been made. The list of tokens shows whether it was.";
-    showActionError("tokens-alert", "Changing the tokens", error);
+    const isOutage = error.isUncertain || error.status >= 500;
+    if (error.type === "/problems/no-such-token") showResult("That token was already revoked.");
+    else showActionError("tokens-alert", "Changing the tokens", error, isOutage ? button("Try again", () => void repeat()) : null);
   }
 
   await load();
