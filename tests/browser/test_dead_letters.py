@@ -1,8 +1,10 @@
 """Dead letters: one action for one tap, on the letter that the user means."""
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 from playwright.sync_api import Route, expect
@@ -243,3 +245,66 @@ def test_the_selection_and_the_focus_outlast_an_action(open_console: ConsoleFact
     console.button("Show").last.press("Enter")
     console.button("Close").press("Enter")
     expect(console.button("Show").last).to_be_focused()
+
+
+def test_a_letter_that_is_cut_can_be_downloaded(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The file has the exact bytes, although the page indents JSON and shows only the beginning of each value."""
+    values = {
+        "application/json": b' {"n":1.0, "text":"%s"}\n' % ("é" * 30_000).encode(),
+        "application/octet-stream": bytes(range(256)) * 20,
+    }
+    with Client(letters_node.url) as client:
+        for media_type, value in values.items():
+            typed_client = Mock(wraps=client, put=partial(client.put, media_type=media_type))
+            letters_node.put_and_reject(typed_client, "cut", value, "refused")
+    console = open_console(letters_node.url, "dead-letters")
+
+    for row, (media_type, value) in enumerate(values.items(), start=len(KEYS)):
+        console.button("Show").nth(row).click()
+        letter = console.page.get_by_role("region", name="Dead letter", exact=True)
+        expect(letter).to_contain_text(media_type)
+        expect(letter).to_contain_text("Only the beginning is shown.")
+        assert console.download("Download") == value
+
+
+def test_show_opens_the_letter_that_was_pressed_last(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The response for the first letter arrives after that for the second."""
+    console = open_console(letters_node.url, "dead-letters")
+    heading, routes = console.page.locator("#letter-key"), []
+    console.page.route("**/admin/dead-letters/*", lambda route: routes.append(route), times=1)
+    console.button("Show").first.click()
+    console.button("Show").nth(1).click()
+    expect(heading).to_have_text(KEYS[1])
+
+    with console.page.expect_request_finished(lambda request: request == routes[0].request):
+        routes[0].continue_()
+    with console.page.expect_response("**/admin/dead-letters?*"):
+        console.press("Reload")
+    expect(heading).to_have_text(KEYS[1])
+
+
+def test_a_letter_that_is_gone_leaves_the_list(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """Another operator has discarded it."""
+    console = open_console(letters_node.url, "dead-letters")
+    expect(console.page.get_by_role("rowheader")).to_have_text(KEYS)
+    with Client(letters_node.url) as client:
+        client.admin.discard([letter.id for letter in client.admin.dead_letters() if letter.key == KEYS[0]])
+    console.button("Show").first.click()
+    expect(console.alert).to_contain_text("No such dead letter")
+    expect(console.page.get_by_role("rowheader")).to_have_text(KEYS[1:])
+
+
+def test_a_replayed_delete_is_no_error(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
+    """The console still names the key that it has deleted."""
+
+    def turn_into_delete(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"]["results"][0]["is_delete"] = True
+        route.fulfill(json=document)
+
+    console = open_console(letters_node.url, "dead-letters")
+    console.page.route("**/admin/dead-letters/replay", turn_into_delete)
+    console.button("Replay").first.click()
+    expect(console.result).to_have_text("Replayed 1 dead letter.")
+    expect(console.alert).to_have_count(0)
+    expect(console.page.get_by_role("status").filter(has_text="Deleted the key")).to_contain_text(KEYS[0])

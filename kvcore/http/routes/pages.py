@@ -28,6 +28,7 @@ from kvcore.http.auth import SIGNS_IN, needs_sign_in
 from kvcore.http.openapi import DOCS_ACCESS
 from kvcore.http.problems import explain
 from kvcore.http.responses import NO_CACHE, NO_STORE, Response, make_response
+from kvcore.http.scope import DEPENDENCIES
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.wire.problems import PROBLEMS
 
@@ -127,7 +128,10 @@ def _console_handlers() -> list[HTTPRouteHandler]:
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
         if needs_sign_in(request.scope):
             return make_response(_SIGN_IN, _media_type(_PAGE), sign_in_headers, status=401)
-        return _respond_if_changed(request, _PAGE, page, digest, page_headers)
+
+        closed = _list_closed_pages(request.scope)
+        content = page.replace(b"CLOSED", " ".join(closed).encode(), 1)
+        return _respond_if_changed(request, _PAGE, content, _digest({_PAGE: content}), page_headers)
 
     @get("/console/{version:str}/{name:str}", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def asset(request: Request[Any, Any, Any]) -> ASGIApp:
@@ -144,6 +148,12 @@ def _console_handlers() -> list[HTTPRouteHandler]:
         return make_response(files[name], _media_type(name), _ASSET_HEADERS)
 
     return [index, asset]
+
+
+def _list_closed_pages(scope: Any) -> list[str]:
+    """Return the pages that need a token. A link cannot send a token, so the console hides its links to them."""
+    auth = scope[DEPENDENCIES]["node"].settings.auth
+    return [name for name, is_open in (("docs", auth.open_docs), ("metrics", auth.open_metrics)) if not is_open]
 
 
 def _respond_if_changed(

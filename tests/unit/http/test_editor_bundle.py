@@ -2,19 +2,27 @@
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
 import pytest
 from litestar import Litestar
 
+from kvcore.config.settings import AuthSettings
 from kvcore.http.routes import pages
+from kvcore.http.scope import DEPENDENCIES
 
 
 def serve_pages() -> httpx.AsyncClient:
     """Read the files as a node does at its start, and return a client for the pages."""
     app: Any = Litestar(pages.page_handlers(), logging_config=None, openapi_config=None)
-    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://node")
+    node = SimpleNamespace(settings=SimpleNamespace(auth=AuthSettings()))
+
+    async def serve(scope: Any, receive: Any, send: Any) -> None:
+        await app(scope | {DEPENDENCIES: {"node": node}}, receive, send)
+
+    return httpx.AsyncClient(transport=httpx.ASGITransport(serve), base_url="http://node")
 
 
 async def test_nodes_with_and_without_the_bundle_serve_one_console(

@@ -5,7 +5,9 @@
 import { ActionQueue } from "./actions.js";
 import { buildKeysUrl } from "./address.js";
 import { Problem, requestJson, request } from "./api.js";
+import { download } from "./copy.js";
 import { button, byId, element, ignoreRepeats, setChildren, setEmptyState, setProperties } from "./elements.js";
+import { VALUES_TIMEOUT_MS } from "./entries.js";
 import {
   formatBytes,
   formatCount,
@@ -17,10 +19,10 @@ import {
   parseVersionTime,
 } from "./format.js";
 import { loadImage } from "./image.js";
-import { indentJson, getRawMember } from "./json.js";
+import { findRawMembers, indentJson, isJson } from "./json.js";
 import { clearNotices, formatProblem, isInSight, showActionError, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
-import { decode, hexDump } from "./value.js";
+import { MAX_DUMP_BYTES, decode, hexDump, isJsonType } from "./value.js";
 
 /**
  * @typedef {object} DeadLetter
@@ -44,10 +46,18 @@ import { decode, hexDump } from "./value.js";
  * @property {boolean} [can_force] only in the list of skipped letters
  */
 
-/** @typedef {{summary: string, details: import("./elements.js").Child[], error?: unknown}} Report of an action */
+/**
+ * @typedef {object} Report of an action
+ * @property {string} summary
+ * @property {import("./elements.js").Child[]} [successes]
+ * @property {import("./elements.js").Child[]} details about what has not succeeded
+ * @property {unknown} [error]
+ */
 
 const LIMIT = 1000;
 const PREVIEW_CHARACTERS = 20_000;
+/** The depth of `value` in `{"data": {"value": …}}`. */
+const VALUE_DEPTH = 2;
 const MAX_LISTED_KEYS = 10;
 /** Longer than the deadlines of a node and of our NGINX, whose errors say more than a timeout. */
 const ACTION_TIMEOUT_MS = 120_000;
@@ -70,6 +80,8 @@ const pendingActions = new Set();
 const actions = new ActionQueue();
 /** Of all actions since none was waiting. The user has had no time to read the earlier ones. @type {Report[]} */
 let reports = [];
+/** Numbers the letters that are opened, so that a late response does not replace a newer one. */
+let openSequence = 0;
 
 /** Connect the buttons. */
 export function startDeadLetters() {
@@ -95,6 +107,7 @@ function close() {
 
 /** List the dead letters, or show why that has failed. */
 export function listDeadLetters() {
+  byId("letters-successes").hidden = true;
   return loadLetters((error) => showError("letters-alert", error));
 }
 
@@ -180,9 +193,13 @@ function showSelection() {
 /** @param {DeadLetter} letter */
 async function open({ id, key, op, reason, version, media_type: mediaType, expires_at: expiresAt }) {
   clearNotices();
+  openSequence += 1;
+  const sequence = openSequence;
   try {
-    const response = await request(`/admin/dead-letters/${encodeURIComponent(id)}`, { scope: "admin" });
-    const value = op === "delete" ? "This write is a delete. It has no value." : await renderValue(response, mediaType);
+    const value = await readValue(id);
+    const { content, isCut } = op === "delete" ? { content: "This write is a delete. It has no value." } : await renderValue(value, mediaType);
+    if (sequence !== openSequence) return;
+
     setChildren(byId("letter-key"), ...renderKey(key));
     setProperties(byId("letter-properties"), [
       ["Reason", ...renderAddresses(reason)],
@@ -191,27 +208,50 @@ async function open({ id, key, op, reason, version, media_type: mediaType, expir
       ["Expires", expiresAt === null ? "never" : formatDateTime(new Date(expiresAt))],
       ["Version", element("code", {}, version)],
     ]);
-    const isLong = typeof value === "string" && value.length > PREVIEW_CHARACTERS;
-    setChildren(byId("letter-value"), isLong ? `${value.slice(0, PREVIEW_CHARACTERS)}…` : value);
+    setChildren(byId("letter-value"), content);
+    byId("letter-cut").hidden = !isCut;
+    byId("download-letter").hidden = op === "delete";
+    byId("download-letter").onclick = () => download(new Blob([value]), key);
     byId("letter").dataset.focus = getShowButtonSelector(id);
     byId("letter").hidden = false;
     byId("letter-key").focus({ preventScroll: true });
     byId("letter").scrollIntoView({ block: "start" }); // it is below the list
   } catch (error) {
     showError("letters-alert", error);
+    if (error.type === "/problems/no-such-dead-letter") await listDeadLetters();
   }
 }
 
 /**
- * @param {Response} response
+ * Return the exact bytes of the value of a letter.
+ *
+ * @param {string} id
+ */
+async function readValue(id) {
+  const response = await request(`/admin/dead-letters/${encodeURIComponent(id)}`, { scope: "admin", timeoutMs: VALUES_TIMEOUT_MS });
+  const body = await response.text().catch(() => {
+    throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+  });
+
+  const [json] = findRawMembers(body, "value", VALUE_DEPTH);
+  if (json !== undefined) return new TextEncoder().encode(json);
+  return Uint8Array.from(atob(JSON.parse(body).data.value_base64 ?? ""), (byte) => byte.charCodeAt(0));
+}
+
+/**
+ * @param {Uint8Array} value
  * @param {string} mediaType
  */
-async function renderValue(response, mediaType) {
-  const body = await response.text();
-  const json = getRawMember(body, "data", "value");
-  if (json !== null) return indentJson(json);
-  const value = Uint8Array.from(atob(JSON.parse(body).data.value_base64 ?? ""), (byte) => byte.charCodeAt(0));
-  return (await loadImage(value, mediaType)) ?? decode(value, mediaType)?.text ?? hexDump(value);
+async function renderValue(value, mediaType) {
+  const image = await loadImage(value, mediaType);
+  if (image) return { content: image, isCut: false };
+
+  const source = decode(value, mediaType)?.text;
+  if (source === undefined) return { content: hexDump(value), isCut: value.length > MAX_DUMP_BYTES };
+
+  const text = isJsonType(mediaType) && isJson(source) ? indentJson(source) : source;
+  const isCut = text.length > PREVIEW_CHARACTERS;
+  return { content: isCut ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text, isCut };
 }
 
 /**
@@ -240,7 +280,7 @@ function replay(ids, force = false) {
 
     const known = new Set([...results.map(({ id }) => id), ...remaining]);
     const missing = ids.filter((id) => !known.has(id)).map((id) => formatKey(keys.get(id) ?? id));
-    return { summary: summarize(results), details: describeReplay(results, skipped, missing), error };
+    return { summary: summarize(results), successes: describeDeletes(results), details: describeReplay(results, skipped, missing), error };
   });
 }
 
@@ -253,8 +293,14 @@ function summarize(results) {
   return `Replayed ${formatCount(stored, "dead letter")}.${rest}`;
 }
 
+/** @param {ReplayResult[]} results */
+function describeDeletes(results) {
+  const deletes = results.filter((letter) => letter.result === "stored" && letter.is_delete);
+  return renderGroup("Deleted the key of #.", deletes.map(({ key }) => formatKey(key)));
+}
+
 /**
- * Name each letter that has not stored a value, and say what has happened to its key.
+ * Name each letter that was not stored, and say what has happened to its key.
  *
  * @param {ReplayResult[]} results
  * @param {ReplayResult[]} skipped
@@ -268,7 +314,6 @@ function describeReplay(results, skipped, missing) {
   const replayAnyway = ignoreRepeats(() => void replay(forcible.map(({ id }) => id), true));
 
   return [
-    ...renderGroup("Deleted the key of #.", select("stored").filter((letter) => letter.is_delete).map(name)),
     ...renderGroup("Removed # that a newer write has replaced. The key keeps that write.", select("superseded").map(name)),
     ...renderGroup("Kept # whose TTL has ended. The key is unchanged.", select("expired").map(name)),
     ...renderGroup("Kept # that the node or the store has refused again.", select("refused").map(explain)),
@@ -325,6 +370,7 @@ async function enqueue(action, selection, run) {
 
   if (pendingActions.size === 0) {
     reports = [];
+    byId("letters-successes").hidden = true;
     clearNotices();
   }
   pendingActions.add(name);
@@ -342,13 +388,17 @@ async function enqueue(action, selection, run) {
 function showReports(action) {
   showResult(reports.map(({ summary }) => summary).filter(Boolean).join(" "));
 
+  const successes = reports.flatMap((report) => report.successes ?? []);
+  setChildren(byId("letters-successes"), ...successes);
+  byId("letters-successes").hidden = successes.length === 0;
+
   const errors = reports.map(({ error }) => error).filter(Boolean);
   const [first, ...others] = [...errors, ...reports.flatMap(({ details }) => details)];
   const paragraphs = others.map((part) => (part instanceof Problem ? formatProblem(part) : part));
   if (first) showActionError("letters-alert", action, first, ...paragraphs);
 
   // A message at the top of the page stays until the user closes it, so the next message must not repeat it.
-  if (!isInSight("letters-alert")) reports = reports.map(({ summary }) => ({ summary, details: [] }));
+  if (!isInSight("letters-alert")) reports = reports.map(({ summary, successes }) => ({ summary, successes, details: [] }));
 }
 
 /**

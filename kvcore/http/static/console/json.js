@@ -6,7 +6,6 @@
 // The expression for strings never backtracks, so that a long string costs neither time nor stack.
 const STRING = /"[^"\\]*(?:\\.[^"\\]*)*"/gs;
 const STRING_OR_SPACE = new RegExp(`(${STRING.source})|\\s+`, "gs");
-const TOKEN = new RegExp(`${STRING.source}|[{}[\\]:,]|[^\\s"{}[\\]:,]+`, "gs");
 /** Indentation can grow with the square of the length: 60 KB of nested brackets would become 2 GB. */
 const MAX_INDENTATION_CHARACTERS = 2 << 20;
 
@@ -143,34 +142,4 @@ export function* findRawMembers(text, name, memberDepth) {
     if (character === "{" || character === "[") depth += 1;
     if (character === "}" || character === "]") depth -= 1;
   }
-}
-
-/**
- * Return a member of nested objects as it is written, or null if it does not exist.
- *
- * @param {string} text valid JSON
- * @param {...string} path names of members, from the outermost
- */
-export function getRawMember(text, ...path) {
-  let depth = 0; // open objects and arrays
-  let matchedDepth = 0; // names of the path found so far
-  let start = -1; // of the value
-  let name = "";
-  let end = 0;
-  for (const token of text.matchAll(TOKEN)) {
-    const [word] = token;
-    const isEndOfValue = matchedDepth > 0 && depth === matchedDepth && (word === "," || word === "}");
-    if (isEndOfValue) return start < 0 ? null : text.slice(start, end).trim();
-    if (start < 0 && depth === matchedDepth + 1) {
-      if (word === ":" && JSON.parse(name) === path[matchedDepth]) {
-        matchedDepth += 1;
-        if (matchedDepth === path.length) start = token.index + 1;
-      }
-      name = word;
-    }
-    if (word === "{" || word === "[") depth += 1;
-    if (word === "}" || word === "]") depth -= 1;
-    end = token.index + word.length;
-  }
-  return null;
 }

@@ -4,7 +4,7 @@
 
 const JSON_TYPE = /^\s*(application\/json|[^;]*\+json)\s*(;|$)/i;
 const CHARSET = /;\s*charset\s*=\s*"?([^\s";]+)/i;
-const MAX_DUMP_BYTES = 4096;
+export const MAX_DUMP_BYTES = 4096;
 const MAX_ARGUMENTS = 8192;
 
 /** @param {string} mediaType */
