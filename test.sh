@@ -46,6 +46,7 @@ case "$* " in
 "run -e unit "*) programs=zstd:zstd ;;
 "run -e speed ") programs="valgrind:valgrind cc:gcc" ;;
 *"-m matrix"* | "run -e py315 " | "run -e lowest " | "run -e newest ") downloads='' ;;
+*test_firefox*) programs="$programs firefox-esr:firefox-esr" ;;
 *--slow*)
     programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
     programs="$programs pgbouncer:pgbouncer haproxy:haproxy wrk:wrk ccache:ccache cc:gcc mvn:maven"
@@ -53,6 +54,9 @@ case "$* " in
     programs="$programs php:php-cli /usr/share/doc/php-redis:php-redis ruby:ruby /usr/share/doc/ruby-redis:ruby-redis"
     programs="$programs /usr/share/doc/ruby-activesupport:ruby-activesupport"
     programs="$programs /usr/share/php/Illuminate/Cache:php-illuminate-cache /usr/share/php/Illuminate/Redis:php-illuminate-redis"
+    case "$*" in
+    "run -- "* | *browser*) programs="$programs firefox-esr:firefox-esr" ;;
+    esac
     case "$*" in
     "run -- "* | *api* | *browser* | *cluster* | *deploy* | *project*) downloads="servers tools" ;;
     esac

@@ -1,6 +1,7 @@
 """With `auth.open_console = false`, a browser gets a form, and the console only after it has shown a token."""
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -20,9 +21,10 @@ TOKEN: Final = new_token()
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[NodeProcess]:
-    """Provide a node whose console needs a token."""
+    """Provide a node whose console, documentation and metrics need a token."""
     tokens = json.dumps([{"name": "all", "sha256": hash_token(TOKEN).hex(), "scopes": ["read", "write"]}])
-    with running_node({"profile": "memory", "auth.tokens": tokens, "auth.open_console": "false"}) as node:
+    closed = dict.fromkeys(("auth.open_console", "auth.open_docs", "auth.open_metrics"), "false")
+    with running_node({"profile": "memory", "auth.tokens": tokens} | closed) as node:
         yield node
 
 
@@ -58,6 +60,37 @@ def test_a_browser_signs_in_and_out(browser: Browser, node: NodeProcess, host: s
 
     # Without HTTPS, Chromium remarks that it ignores a header.
     assert {error for error in errors if "Cross-Origin-Opener-Policy" not in error} == {f"status 401: {url}/"}
+
+
+@pytest.fixture
+def signed_in(browser: Browser, node: NodeProcess) -> Iterator[Console]:
+    """Provide the console of a user who has sent the form."""
+    with browser.new_context() as context:
+        context.set_default_timeout(TIMEOUT_MS)
+        console = Console(context.new_page(), node.url)
+        console.open("keys?prefix=secret/")
+        sign_in(console, TOKEN)
+        expect(console.page.get_by_text("No key starts with")).to_be_visible()
+        yield console
+
+
+def test_a_file_that_fails_to_load_is_no_sign_out(signed_in: Console) -> None:
+    """The token and the address stay, until the user signs out."""
+    page = signed_in.page
+    for name, address in (("Try again", "keys?prefix=secret/"), ("Sign out", "keys")):
+        page.route("**/tree.js", lambda route: route.abort(), times=1)
+        page.reload()
+        expect(signed_in.alert).to_contain_text("could not be loaded")
+        expect(signed_in.button("Sign in")).to_be_hidden()
+        signed_in.press(name)
+        expect(signed_in.button("Find" if name == "Try again" else "Sign in")).to_be_visible()
+        expect(page).to_have_url(f"{signed_in.url}/#{address}")
+    assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_no_link_leads_to_a_page_that_needs_a_token(signed_in: Console) -> None:
+    """A link cannot send the token, so the browser would show a problem document."""
+    expect(signed_in.page.get_by_role("link", name=re.compile("API|Metrics"))).to_have_count(0)
 
 
 def test_only_the_form_needs_no_token(node: NodeProcess) -> None:
