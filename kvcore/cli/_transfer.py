@@ -199,7 +199,7 @@ def import_keys(
     ] = None,
     database: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Skip the entries of FILE that name another database or namespace."),
+        typer.Option(metavar="NAME", help="Import only the entries of this database, or namespace of Consul."),
     ] = None,
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Import a file of etcd although its first keys have no values.")

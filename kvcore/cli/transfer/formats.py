@@ -17,12 +17,13 @@ from kvcore.errors import SettingsError
 
 _FIRST_RECORDS: Final = 1000
 _FIRST_CHARS: Final = 2 << 20
+_MAX_LISTED_DATABASES: Final = 16
 
 _KEYS_ONLY: Final = (
     "the first keys of etcd have no value, as after `etcdctl get --keys-only`. Export them without that option. If the"
     " values really are empty, add --empty-values"
 )
-UNCLEAR: Final = {
+_UNCLEAR: Final = {
     "consul": (
         "it is unclear whether the values are base64, because some entries have Consul's member 'flags', but the file"
         " is not as Consul writes it. Add --format consul to decode them, or --format plain to store them as they are"
@@ -34,6 +35,7 @@ UNCLEAR: Final = {
     ),
 }
 _CONSUL_START: Final = '{\n\t\t"key": '
+_TELLING_MEMBER: Final = re.compile(r'"(?:flags|db|database|create_revision|mod_revision)"', re.IGNORECASE)
 _NUMBER_OR_NULL: Final = re.compile(rb'"?[0-9.]+"?|null')
 
 
@@ -43,72 +45,85 @@ class FormatChooser:
     def __init__(self, source: Source, format_: Format | None, database: str | None, *, empty_values: bool) -> None:
         self._source = source
         self._format = format_
+        self._wanted_database = database
         self._allows_empty_values = empty_values
-        self._names_database = database is not None
-        self._database = database
+        self._databases: set[str] = set()  # "" stands for the entries that name none
         self._writer: Format | None = None  # the program whose untouched output the file is
 
     def choose(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Return the records to import. The first ones are checked together, so that an unclear file writes nothing.
+        """Yield the records to import. The first ones are checked together, so that an unclear file writes nothing.
 
         Raises:
             SettingsError: the format is unclear, the file lacks its values, or its keys are from several databases.
         """
         first = _read_first(records)
-        entries = [(record, read_members(record.text)) for record in first if record.format is None]
-        self._writer = self._find_writer(*entries[0]) if entries else None
-        self._check_values([members for _, members in entries if "key" in members])
+        self._inspect([record for record in first if record.format is None])
 
         first = list(filter(None, map(self._choose_format, first)))
         for record in first:
-            if record.problem in UNCLEAR.values():
+            if record.is_unclear:
                 raise SettingsError(f"entry {record.number}: {record.problem}")
-        return chain(iter(first), filter(None, map(self._choose_format, records)))  # `iter` frees the list at its end
+        chosen = chain(iter(first), filter(None, map(self._choose_format, records)))
+        del first  # the iterator lets go of the list at its end
+        yield from chosen
 
-    def _find_writer(self, record: Record, members: Members) -> Format | None:
+        if self._databases and self._wanted_database not in (None, *self._databases):
+            raise SettingsError(f"no entry is from that database. The file has {self._list_databases()}")
+
+    def _inspect(self, first: list[Record]) -> None:
+        """Find out which program has written the file, and refuse keys of etcd without values."""
+        entries = [read_members(record.text) for record in first]
         if self._source.form == "etcd":
-            return "etcd"
+            self._writer = "etcd"
+        elif self._source.form == "array" and first and _resembles(entries[0]) == "consul":
+            is_from_api = "lockindex" in entries[0]
+            self._writer = "consul" if is_from_api or first[0].text.startswith(_CONSUL_START) else None
 
-        is_export = self._source.form == "array" and record.text.startswith(_CONSUL_START)
-        is_from_api = "lockindex" in members
-        return "consul" if _resembles(members) == "consul" and (is_export or is_from_api) else None
-
-    def _check_values(self, entries: list[Members]) -> None:
         # etcd leaves out an empty value, so a single entry looks the same with and without --keys-only.
-        has_value = any(bytes(members.get("value", b"null")) != b"null" for members in entries)
-        if (self._format or self._writer) == "etcd" and entries and not (has_value or self._allows_empty_values):
+        values = [bytes(members.get("value", b"null")) for members in entries if "key" in members]
+        if (self._format or self._writer) == "etcd" and set(values) == {b"null"} and not self._allows_empty_values:
             raise SettingsError(_KEYS_ONLY)
 
     def _choose_format(self, record: Record) -> Record | None:
         """Return a record with its format or its problem, or None if it belongs to a database that is not wanted."""
+        named = self._format or record.format
+        is_ordinary = not (named or self._writer or self._wanted_database) and self._databases == {""}
+        if is_ordinary and not _TELLING_MEMBER.search(record.text):  # spares nearly all entries a second parsing
+            return record
+
         members = read_members(record.text)
-        format_ = self._format or record.format
-        if not self._is_wanted(record, members, format_ or self._writer):
+        if "key" not in members:
+            return record
+        if not self._is_wanted(record, _find_database(members, named or self._writer)):
             return None
 
-        if self._format and record.problem in UNCLEAR.values():  # a failed entry, whose format the user names now
-            record = replace(record, problem="")
-        if format_ is None and "key" in members and not record.problem:
-            format_ = _resembles(members)
-            if format_ != self._writer:
-                return replace(record, problem=UNCLEAR[self._writer or format_ or ""])
-        return record if format_ is None else replace(record, format=format_)
+        if named:
+            problem = "" if record.is_unclear else record.problem
+            return replace(record, format=named, problem=problem, is_unclear=False)
+        resembled = _resembles(members)
+        suspected = self._writer or resembled
+        if suspected and resembled != self._writer:
+            return replace(record, problem=_UNCLEAR[suspected], is_unclear=True)
+        return replace(record, format=resembled)
 
-    def _is_wanted(self, record: Record, members: Members, format_: Format | None) -> bool:
+    def _is_wanted(self, record: Record, database: str) -> bool:
         """Keys of different databases can have the same name, and only the last of them would be kept."""
-        member = members.get("namespace") if format_ == "consul" else members.get("db") or members.get("database")
-        if member is None:
-            return True
-
-        database = bytes(member).decode(errors="replace").strip('"')
-        if self._database is None:
-            self._database = database
-        if database != self._database and not self._names_database:
+        if len(self._databases) < _MAX_LISTED_DATABASES or database == self._wanted_database:
+            self._databases.add(database)
+        if self._wanted_database is None and len(self._databases) > 1:
             raise SettingsError(
-                f"entry {record.number} is from the database {database[:40]!r}, and earlier entries are from"
-                f" {self._database[:40]!r}. Import each database with --database and a --prefix of its own"
+                f"entry {record.number}: the file has keys of several databases, such as {self._list_databases()}."
+                " Import each with --database and a --prefix of its own"
             )
-        return database == self._database
+        return self._wanted_database in (None, database)
+
+    def _list_databases(self) -> str:
+        return ", ".join(repr(name[:40]) for name in sorted(self._databases))
+
+
+def _find_database(members: Members, format_: Format | None) -> str:
+    names = ("partition", "namespace") if format_ == "consul" else ("db", "database")
+    return "/".join(bytes(members[name]).decode(errors="replace").strip('"') for name in names if name in members)
 
 
 def _resembles(members: Members) -> Format | None:

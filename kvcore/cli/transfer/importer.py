@@ -20,7 +20,7 @@ import msgspec
 from kvcore.cli._output import print_message
 from kvcore.cli.files import fsync_path, is_stream, open_to_append, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, NoEntryError, parse_item
-from kvcore.cli.transfer.formats import UNCLEAR, FormatChooser
+from kvcore.cli.transfer.formats import FormatChooser
 from kvcore.cli.transfer.reader import Format, Record, Source, read_records
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.cli.transfer.writer import BatchWriter, Result
@@ -367,10 +367,12 @@ class FailedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     line: str
     prefix: str = ""
     format: Format | None = None
+    is_unclear: bool = False
 
 
 def _encode_failed_entry(record: Record, reason: str) -> bytes:
-    failed = msgspec.to_builtins(FailedEntry(record.number, reason, record.text, record.prefix, record.format))
+    entry = FailedEntry(record.number, reason, record.text, record.prefix, record.format, record.is_unclear)
+    failed = msgspec.to_builtins(entry)
     # Surrogate escapes, which stand for invalid bytes, become escapes of JSON.
     return json.dumps(failed, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
@@ -386,5 +388,5 @@ def _unwrap_failed_entry(record: Record) -> Record:
         return Record(record.number, record.text, str(error))
 
     # Without its former neighbours, an unclear entry could look plain.
-    problem = failed.reason if failed.reason in UNCLEAR.values() else ""
-    return Record(failed.failed_line, failed.line, problem, failed.prefix, failed.format)
+    problem = failed.reason if failed.is_unclear else ""
+    return Record(failed.failed_line, failed.line, problem, failed.prefix, failed.format, failed.is_unclear)

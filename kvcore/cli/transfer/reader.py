@@ -67,7 +67,8 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """An entry as it is in the file. `number` counts lines, or the elements of an array, from 1.
 
     `problem` says why the entry could not be read completely. Bytes that are not UTF-8 are in `text` as surrogate
-    escapes (PEP 383). An import puts `prefix` before the key. Without a `format`, the entry is plain.
+    escapes (PEP 383). An import puts `prefix` before the key. Without a `format`, the entry is plain. With
+    `is_unclear`, the problem ends when the user names a format.
     """
 
     number: int
@@ -75,6 +76,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     problem: str = ""
     prefix: str = ""
     format: Format | None = None
+    is_unclear: bool = False
 
 
 class Source:

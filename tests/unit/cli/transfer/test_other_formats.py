@@ -131,6 +131,7 @@ def test_a_lone_entry_with_flags_is_not_guessed_at(node: MemoryNode, others: int
     [
         ('{"key": "a", "value": "test", "flags": 0}\n{"key": "b", "value": "blue", "flags": 2}', "flags"),
         ('{"key": "a", "flags": 0, "value": "dGVh"}', "flags"),
+        ('{"LockIndex": 0, "key": "a", "flags": 0, "value": "test"}', "flags"),
         ('[{"key": "a", "value": "dGVh", "flags": 0}]', "flags"),
         ('[{"key": "a", "flags": 0, "value": "test"}]', "flags"),
         ('[{"key": "a", "flags": 0, "value": "city"}, {"key": "b", "flags": 0, "value": "a town"}]', "flags"),
@@ -188,7 +189,10 @@ def test_naming_the_format_does_not_turn_missing_values_into_empty_ones(node, en
 
 
 @pytest.mark.parametrize("others", [0, 1200], ids=["at the start", "later"])
-@pytest.mark.parametrize(("member", "options"), [("db", []), ("Database", []), ("namespace", ["--format", "consul"])])
+@pytest.mark.parametrize(
+    ("member", "options"),
+    [("db", []), ("Database", []), ("namespace", ["--format", "consul"]), ("partition", ["--format", "consul"])],
+)
 def test_entries_of_several_databases_do_not_replace_each_other(node, member, options, others):
     entries = [{member: 0, "key": key, "value": "MA=="} for key in ["a", *map(str, range(others))]]
     entries.append({member: "1", "key": "a", "value": "MQ=="})
@@ -203,6 +207,18 @@ def test_entries_of_several_databases_do_not_replace_each_other(node, member, op
     assert values["0/a"] != values["1/a"]
     assert [key for key in values if key.startswith("1/")] == ["1/a"]
 
+    unknown = run(entries, "--database", "db1", *options)
+    assert unknown.exit_code == 1
+    assert "The file has '0', '1'" in unknown.stderr
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_entries_that_name_no_database_count_as_one_more(node, order):
+    entries = [{"key": "b", "value": 0}, {"key": "a", "value": 0}, {"key": "a", "value": 1, "db": 1}][::order]
+    assert "--database" in run(entries).stderr
+    assert run(entries, "--database", "").exit_code == 0
+    assert get_values(node) == {"a": b"0", "b": b"0"}
+
 
 @pytest.mark.parametrize(("is_base64", "value"), [(True, b"tea"), (False, b'"dGVh"')])
 def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, value: bytes) -> None:
@@ -216,7 +232,7 @@ def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, 
     [
         json.dumps([{"key": "a", "flags": 0, "value": "test"}], indent="\t"),
         json.dumps([{"key": "a", "flags": 0, "value": "test"}], indent="\t").replace("\n", "\r\n"),
-        json.dumps({"LockIndex": 0, "Key": "a", "Flags": 0, "Value": "test", "CreateIndex": 5, "ModifyIndex": 5}),
+        json.dumps([{"LockIndex": 0, "Key": "a", "Flags": 0, "Value": "test", "CreateIndex": 5, "ModifyIndex": 5}]),
         json.dumps(ETCD | {"kvs": [ETCD_KEY | {"value": "test"}]}),
     ],
     ids=["consul", "consul with CRLF", "consul API", "etcd"],
