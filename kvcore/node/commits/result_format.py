@@ -122,8 +122,8 @@ def erase_from_result(data: bytes, text: str, *, is_prefix: bool) -> bytes | Non
     reason = explain_unreadable_result(data)
     if reason is not None:
         raise UnreadableValueError(
-            f"the history is erased, but the saved result of an idempotency key may still have a value, and cannot be"
-            f" read: {reason}. Correct that, or wait a day until the result has expired, and erase again"
+            "the history is erased, but the saved results of idempotency keys may still have values, because one cannot"
+            f" be read: {reason}. Correct that and erase again, or wait a day until the purge has removed the results"
         )
 
     try:

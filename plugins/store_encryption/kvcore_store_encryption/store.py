@@ -179,7 +179,7 @@ class EncryptedStore(StoreWrapper):
             )
 
     def _check_new_keys(self, text: str) -> None:
-        """Refuse a changed file that lacks the key of the newest values. It is outdated, or was overwritten."""
+        """Refuse a changed file that lacks the key with which this process writes. It is probably outdated."""
         key_ids = list(parse_keys(text))
         if self._accepted_first_id not in list_known_ids(key_ids):
             raise ValueError(
