@@ -72,7 +72,7 @@ def test_a_replay_brings_back_a_deleted_key_only_on_request(
 def test_a_replay_names_the_letters_that_it_has_not_stored(
     open_console: ConsoleFactory, letters_node: PoisonNode
 ) -> None:
-    """A letter that is refused again stays, with its new reason. A superseded letter is gone."""
+    """A letter that is refused again stays, with its new reason. A superseded letter stays too."""
     console = open_console(letters_node.url, "dead-letters")
     letters_node.reason.write_text("still not")
     console.button("Replay").first.click()
@@ -87,13 +87,13 @@ def test_a_replay_names_the_letters_that_it_has_not_stored(
     console.page.get_by_label("Select all").check()
     console.press("Replay selected")
     expect(console.result).to_have_text("Replayed 2 dead letters. 1 was not stored.")
-    expect(console.alert).to_contain_text("a newer write has replaced")
+    expect(console.alert).to_contain_text("Kept 1 dead letter whose key has a newer write")
     expect(console.alert.get_by_role("listitem")).to_have_text([KEYS[1]])
-    expect(console.page.get_by_role("rowheader")).to_have_count(0)
+    expect(console.page.get_by_role("rowheader")).to_have_text([KEYS[1]])
 
 
 def test_a_replay_names_each_of_many_letters(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
-    """Superseded letters leave the table, so no other place has their keys."""
+    """The table does not say which letters are superseded."""
     keys = [f"many/{number:02}" for number in range(12)]
     with Client(letters_node.url) as client:
         for key in keys:
@@ -148,7 +148,7 @@ def test_a_replay_goes_on_with_the_remaining_letters(
 
 
 def test_a_waiting_action_keeps_the_results_before_it(open_console: ConsoleFactory, letters_node: PoisonNode) -> None:
-    """The first replay removes a superseded letter, and the second one skips a letter."""
+    """The first replay keeps a superseded letter, and the second one skips a letter."""
     with Client(letters_node.url) as client:
         client.put(KEYS[0], 2, ack="stored")
         client.delete(KEYS[1], ack="stored")

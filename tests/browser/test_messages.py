@@ -183,3 +183,11 @@ def test_a_failed_read_can_be_repeated(console: Console, key: str, view: str, ta
     console.press("Try again")
     expect(console.page.get_by_text("history.prefixes").first).to_be_visible()
     expect(alert).to_have_count(0)
+
+
+def test_a_cut_response_is_not_shown_as_a_value(console: Console, client: Client, key: str) -> None:
+    """A proxy has dropped the length, and has died within the body. Saving that value would cut the key for good."""
+    client.put(key, 123456, ack="stored")
+    console.page.route("**/raw?*", lambda route: route.fulfill(response=route.fetch(), body="123"))
+    console.open_key(key)
+    expect(console.alert).to_contain_text("Incomplete response")

@@ -105,6 +105,7 @@ def test_a_skipped_value_stays_until_it_is_discarded(console: Console, client: C
     client.put(key, "new", ack="stored")
     console.press("Undo")
     expect(console.alert).to_contain_text("Skipped 1 key.")
+    expect(console.result).to_have_text("")
     console.read(key, "new")
     console.page.get_by_role("link", name="Status").click()
     expect(console.verdict).to_be_visible()

@@ -314,11 +314,11 @@ function describeReplay(results, skipped, missing) {
   const replayAnyway = ignoreRepeats(() => void replay(forcible.map(({ id }) => id), true));
 
   return [
-    ...renderGroup("Removed # that a newer write has replaced. The key keeps that write.", select("superseded").map(name)),
+    ...renderGroup("Kept # whose key has a newer write, which may lack the change. Compare them under “Show”, then discard the letter.", select("superseded").map(name)),
     ...renderGroup("Kept # whose TTL has ended. The key is unchanged.", select("expired").map(name)),
     ...renderGroup("Kept # that the node or the store has refused again.", select("refused").map(explain)),
     ...renderGroup(
-      "Skipped # that no replay can store. Copy the value with “Show” if you need it, then discard the letter.",
+      "Skipped # that no replay can store. Download the value under “Show” if you need it, then discard the letter.",
       skipped.filter((letter) => !letter.can_force).map(explain),
     ),
     ...renderGroup("Skipped #, so that no deleted key comes back.", forcible.map(explain)),

@@ -70,7 +70,7 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
   const query = minVersion ? `&min_version=${minVersion}` : "";
   try {
     const response = await request(buildKeyTarget(key) + query, { scope: "read", ...options });
-    const value = new Uint8Array(await response.arrayBuffer());
+    const value = await readBytes(response);
     return {
       key,
       // A proxy that compresses the response turns the ETag into W/"<version>" or "<version>-gzip".
@@ -82,8 +82,7 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
     };
   } catch (error) {
     if (error instanceof Problem && error.type === "/problems/key-not-found") return null;
-    if (error instanceof Problem) throw error;
-    throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+    throw error;
   }
 }
 
@@ -322,10 +321,21 @@ export function readHistory(key) {
 export async function readVersion(key, version) {
   const options = { scope: "read", timeoutMs: VALUES_TIMEOUT_MS };
   const response = await request(`${buildKeyTarget(key, "/history/value")}&version=${version}`, options);
-  const value = await response.arrayBuffer().catch(() => {
-    throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
-  });
-  return new Uint8Array(value);
+  return readBytes(response);
+}
+
+/**
+ * Return the value in a response. A proxy can drop Content-Length and die within the body, which `fetch` cannot tell.
+ *
+ * @param {Response} response
+ * @throws {Problem}
+ */
+async function readBytes(response) {
+  const body = await response.arrayBuffer().catch(() => null);
+  const size = response.headers.get("value-size");
+  const isCut = body === null || (size !== null && Number(size) !== body.byteLength);
+  if (isCut) throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+  return new Uint8Array(body);
 }
 
 /**

@@ -107,7 +107,7 @@ export async function undo(deleted) {
   const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
   const remark = restoredBefore > 0 ? ` An earlier undo had restored ${formatCount(restoredBefore, "key")}.` : "";
   if (isNeedless && !failure) showResult("There is nothing to undo, because the change was not made.");
-  else offerUndo(`Restored ${formatCount(restored, "key")}${doubt}.${remark}${advice}`, rest);
+  else if (restored > 0 || restoredBefore > 0 || rest.length > 0 || skipped === 0) offerUndo(`Restored ${formatCount(restored, "key")}${doubt}.${remark}${advice}`, rest);
   if (failure) showError(alertId, failure, ...report);
   else if (hasAlert) showError(alertId, ...report);
   document.dispatchEvent(new Event("keysrestored"));
