@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._state import COPY_THE_ROW, Difference, find_difference, is_table, suggest_conversion
+from kvcore.client._state import COPY_THE_ROW, Difference, find_difference, is_plain_json, is_table, suggest_conversion
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import json_decoder
@@ -151,13 +151,15 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
     return encode_value(value, is_read_back=False), JSON
 
 
-def encode_value(value: Any, *, is_read_back: bool) -> bytes:
+def encode_value(value: Any, *, is_read_back: bool, is_plain: bool = False) -> bytes:
     """Return a value as JSON, or raise RequestError.
 
     `is_read_back`: the caller decodes the JSON and compares the copy with the value, so dates and sets are allowed.
+    `is_plain`: the caller knows that `is_plain_json` holds.
     """
     try:
-        _check_json(value, is_read_back=is_read_back)
+        if not (is_plain or is_plain_json(value)):
+            _check_json(value, is_read_back=is_read_back)
         return _encode_json(value)
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError, RecursionError) as error:
         raise RequestError(f"the value cannot be written as JSON: {error}") from None

@@ -34,20 +34,22 @@ _decode_object: Final = json_decoder(dict[str, msgspec.Raw]).decode
 _decode_exactly: Final = partial(json.loads, parse_float=Decimal, parse_int=Decimal)
 
 
-def apply_changes(stored: bytes, old_value: Any, new_value: Any) -> bytes:
+def apply_changes(stored: bytes, old_value: Any, new_value: Any, *, are_plain: bool = False) -> bytes:
     """Return the JSON `stored`, which was read as `old_value`, with the changes that lead to `new_value`.
+
+    `are_plain`: the caller knows that `is_plain_json` holds for both values.
 
     Raises:
         RequestError: a changed member would lose something, or `new_value` cannot be written as JSON.
     """
     # A decoded dataclass lacks its defaults in `__dict__`, and so in its JSON, but a copy by `replace` has them.
     with suppress(TypeError, RecursionError):  # `encode_value` then refuses the value, with a remedy
-        for _, part in walk([old_value, new_value]):
+        for _, part in () if are_plain else walk([old_value, new_value]):
             if is_dataclass(type(part)) and hasattr(part, "__dict__"):
                 vars(part).update(get_fields(part) or {})
 
-    before = encode_value(old_value, is_read_back=True)
-    after = encode_value(new_value, is_read_back=True)
+    before = encode_value(old_value, is_read_back=True, is_plain=are_plain)
+    after = encode_value(new_value, is_read_back=True, is_plain=are_plain)
     if not all(document.startswith(b"{") for document in (stored, before, after)):
         if before == after:
             return stored

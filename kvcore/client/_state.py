@@ -4,6 +4,7 @@
 moment with a fixed offset. `repr` can leave out state. So `get_state` knows each type that it accepts.
 """
 
+import math
 import re
 import sys
 from collections import OrderedDict, defaultdict, deque
@@ -22,6 +23,8 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
+
 from kvcore.wire.records import SCALAR_TYPES, get_fields, is_model_class, list_declared_fields
 
 PLAIN_TYPES: Final = SCALAR_TYPES | {list, dict}
@@ -36,6 +39,8 @@ UPDATE_WITHOUT_TYPE: Final = (
     "Update the value as plain JSON, with a function that returns only plain JSON: `client.update(key, function)`"
 )
 
+_ONLY_STR: Final = frozenset((str,))
+_ALWAYS_PLAIN_TYPES: Final = SCALAR_TYPES - {float}
 _COPY_THE_DATA: Final = "Copy its data into a string, a list or a dict, and change your annotations to match"
 _CONVERSIONS: Final[tuple[tuple[Any, str], ...]] = (
     (Enum, "value.value"),
@@ -53,6 +58,27 @@ _TYPES_WITH_EXACT_STR: Final[tuple[Any, ...]] = (UUID, PurePath, IPv4Address, IP
 
 
 # --- state ------------------------------------------------------------------------------------------------------------
+
+
+def is_plain_json(value: Any) -> bool:
+    """Return True if a value has only the exact types that JSON decodes to, and so comes back from JSON unchanged.
+
+    This is several times faster than the checks that know all types, so it lets large plain values skip them.
+    """
+    try:
+        return _is_plain(value)
+    except RecursionError:  # the value contains itself, which those checks report
+        return False
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) is dict:
+        if not _ONLY_STR.issuperset(map(type, value)):
+            return False
+        value = value.values()
+    elif type(value) is not list:
+        return type(value) in _ALWAYS_PLAIN_TYPES or (type(value) is float and math.isfinite(value))
+    return _ALWAYS_PLAIN_TYPES.issuperset(map(type, value)) or all(map(_is_plain, value))
 
 
 def get_state(value: Any) -> dict[str, Any] | None:
@@ -254,7 +280,7 @@ def _pair_parts(value: Any, copy: Any, *, as_declared: bool) -> list[tuple[str, 
     if type(value) in SCALAR_TYPES:
         return [] if value == copy else None
     if type(value) in (list, dict, frozendict, set):
-        return _pair_items(value, copy)
+        return [] if _are_same_json(value, copy) else _pair_items(value, copy)
 
     if as_declared and _has_fixed_offset(value):
         return [] if value.isoformat() == copy.isoformat() else None
@@ -272,6 +298,13 @@ def _pair_parts(value: Any, copy: Any, *, as_declared: bool) -> list[tuple[str, 
     if state.keys() != copied_state.keys():
         return None
     return [("" if name == _CONTENT else f".{name}", part, copied_state[name]) for name, part in state.items()]
+
+
+def _are_same_json(value: Any, copy: Any) -> bool:
+    """Compare the texts, because `==` takes 1 for 1.0 and for True."""
+    with suppress(ValueError):  # JSON cannot have half of a surrogate pair
+        return is_plain_json(value) and is_plain_json(copy) and msgspec.json.encode(value) == msgspec.json.encode(copy)
+    return False
 
 
 def _has_fixed_offset(value: object) -> bool:

@@ -24,7 +24,7 @@ from kvcore.client._members import apply_changes
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
-from kvcore.client._state import find_difference, is_table
+from kvcore.client._state import find_difference, is_plain_json, is_table
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
 from kvcore.model import JSON
@@ -172,11 +172,12 @@ class _Update(msgspec.Struct, frozen=True):
         new_value = self._compute(decode_or_default(self.key, current, self.type_, default=None))
         old_value = decode_value(current.data, self.type_)  # again, because the function may have changed its argument
 
+        are_plain = self.type_ is Any and is_plain_json(new_value)
         try:
-            data = apply_changes(current.data.strip(), old_value, new_value)
+            data = apply_changes(current.data.strip(), old_value, new_value, are_plain=are_plain)
         except RequestError as error:
             raise error.with_message(f"{self.key!r} was not updated, because {error}") from error.__cause__
-        return data, self._read_back(data, new_value, "result")
+        return data, self._decode(data, "result") if are_plain else self._read_back(data, new_value, "result")
 
     def _copy_default(self) -> Any:
         """Return the default as a read would return it. The function may change its argument, and may run again."""
