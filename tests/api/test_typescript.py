@@ -89,10 +89,20 @@ def limited_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProce
 )
 @pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite", "lock", "mirror"])
 def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node: NodeProcess, name: str) -> None:
-    """All its tests pass, and none is skipped."""
+    run_tests(application, name, KVCORE_URL=node.url, KVCORE_LIMITED_URL=limited_node.url)
+
+
+def test_joined_calls_behave_as_single_ones(application: Path) -> None:
+    """The token does not cover all keys, so that some operations of a batch are refused."""
+    token = {"name": "app", "sha256": hash_token(TOKEN).hex(), "scopes": ["read", "write"], "prefixes": ["typescript/"]}
+    with running_node({"profile": "memory", "auth.tokens": json.dumps([token])}) as node:
+        run_tests(application, "join", KVCORE_URL=node.url)
+
+
+def run_tests(application: Path, name: str, **variables: str) -> None:
+    """All tests of a file must pass, and none may be skipped."""
     options = "--testTimeout=100000 --hookTimeout=100000 --reporter=default --reporter=json --outputFile=report.json"
-    variables = {"KVCORE_URL": node.url, "KVCORE_LIMITED_URL": limited_node.url, "KVCORE_TOKEN": TOKEN}
-    print(run(f"npx vitest run {options} {name}.test.ts", application, **variables))
+    print(run(f"npx vitest run {options} {name}.test.ts", application, KVCORE_TOKEN=TOKEN, **variables))
     report = json.loads((application / "report.json").read_text())
     assert report["numPassedTests"] == report["numTotalTests"] > 0
 

@@ -89,7 +89,7 @@ export class Batch {
       parse: (reply) => parseResults(operations, reply),
     };
     try {
-      const results = await this.#transport.attempt(call, attempts);
+      const results = await this.#transport.attempt(call, attempts, !operations.some(isWrite));
       this.#hasResults = true;
       this.#failure = undefined;
       return results;

@@ -1,12 +1,15 @@
 import { Batch, buildTransactionCall, unwrap } from "./batch.js";
 import { KvcoreError, withOutcome } from "./errors.js";
+import type { Join } from "./join.js";
 import { checkText, stringify } from "./json.js";
 import { LockState } from "./lock.js";
 import { LiveMirror } from "./mirror.js";
 import {
+  buildConditions,
   buildPatch,
   buildQuery,
   checkOptions,
+  embed,
   encodeValue,
   formatExpiry,
   isConditional,
@@ -76,8 +79,14 @@ import type {
   Written,
 } from "./types.js";
 import { update } from "./update.js";
-import type { Value } from "./value.js";
+import type { Bytes, Value } from "./value.js";
 import { buildChangesCall, watchPages } from "./watch.js";
+
+/** A write as an operation of a batch, without its conditions. `value` is a result of `encodeValue`. */
+interface JoinableWrite extends Pick<Join, "op" | "key" | "ack"> {
+  members: object;
+  value?: string | Bytes;
+}
 
 const MAX_WAIT_MS = 10_000;
 const MAX_PAGE_KEYS = 1000;
@@ -124,7 +133,9 @@ export class Client {
     const body = encodeValue(value, mediaType);
     const headers = { "Content-Type": typeof body === "string" ? JSON_TYPE : mediaType || "application/octet-stream" };
     const parse = (reply: Reply) => parseWritten(reply, key);
-    return this.#write({ method: "PUT", target, headers, body, parse }, options, isConditional(options));
+    const members = { op: "put", key, media_type: mediaType || undefined, ttl, expires_at: expiresAt };
+    const operation = { op: "put", key, ack, members, value: body } as const;
+    return this.#write({ method: "PUT", target, headers, body, parse }, options, isConditional(options), operation);
   }
 
   /** Delete a key. Deleting a key that does not exist succeeds. */
@@ -132,7 +143,8 @@ export class Client {
     checkOptions(options, ...OPTIONS.delete, "ack", "signal");
     const target = `/kv${buildQuery({ key: checkText("key", key), ack: options.ack })}`;
     const parse = (reply: Reply) => parseWritten(reply, key);
-    return this.#write({ method: "DELETE", target, parse }, options, isConditional(options));
+    const operation = { op: "delete", key, ack: options.ack, members: { op: "delete", key } } as const;
+    return this.#write({ method: "DELETE", target, parse }, options, isConditional(options), operation);
   }
 
   /**
@@ -416,11 +428,18 @@ export class Client {
     const waitMs = minVersion === undefined ? 0 : MAX_WAIT_MS;
     const query = buildQuery({ key: checkText("key", key), min_version: minVersion, wait: waitMs || undefined });
     const headers = { "Cache-Control": fromStore ? "no-cache" : undefined };
-    return this.#transport.run({ method, target: `/raw${query}`, headers, waitMs, parse }, "read", signal);
+    const encode = () => `{"op":"get","key":${stringify(key)}}`;
+    const join = method === "GET" && !waitMs ? ({ op: "get", key, fromStore, encode } as const) : undefined;
+    return this.#transport.run({ method, target: `/raw${query}`, headers, waitMs, parse, join }, "read", signal);
   }
 
   /** `needsKey`: without an idempotency key, a second attempt could fail or count twice. */
-  #write<T>(call: Call<T>, options: Conditions & Idempotent & Abortable, needsKey: boolean): Promise<T> {
+  #write<T>(
+    call: Call<T>,
+    options: Conditions & Idempotent & Abortable,
+    needsKey: boolean,
+    operation?: JoinableWrite,
+  ): Promise<T> {
     const { ifMatch, ifAbsent, signal } = options;
     const idempotencyKey = resolveIdempotencyKey(options, needsKey);
     const headers = {
@@ -429,15 +448,26 @@ export class Client {
       "If-None-Match": ifAbsent ? "*" : undefined,
       "Idempotency-Key": idempotencyKey,
     };
-    return this.#transport.run({ ...call, headers }, getWriteEffect(needsKey, idempotencyKey), signal);
+    const join = operation && {
+      op: operation.op,
+      key: operation.key,
+      ack: operation.ack,
+      needsStore: needsKey,
+      expectsVersion: ifMatch !== undefined && ifMatch !== "*",
+      encode: () => embed({ ...operation.members, ...buildConditions({ ifMatch, ifAbsent }, idempotencyKey) }, operation.value),
+    };
+    return this.#transport.run({ ...call, headers, join }, getWriteEffect(needsKey, idempotencyKey), signal);
   }
 
   #patch(patch: Patch, options: Conditions & Idempotent & Abortable): Promise<Value> {
     checkOptions(options, ...OPTIONS[patch.op], "signal");
-    const body = stringify({ data: { key: checkText("key", patch.key), ...buildPatch(patch) } });
+    const data = { key: checkText("key", patch.key), ...buildPatch(patch) };
+    const body = stringify({ data });
     const headers = { "Content-Type": JSON_TYPE };
     const parse = (reply: Reply) => parsePatched(reply, patch.key);
-    return this.#write({ method: "PATCH", target: "/kv", headers, body, parse }, options, true);
+    // The other patches return values of any size, and a batch has room for only some of them.
+    const operation = patch.op === "increment" ? { op: patch.op, key: patch.key, members: { op: "patch", ...data } } : undefined;
+    return this.#write({ method: "PATCH", target: "/kv", headers, body, parse }, options, true, operation);
   }
 }
 

@@ -165,9 +165,13 @@ export function isNextJsInterruption(error: unknown): boolean {
   return typeof digest === "string" && /^(DYNAMIC_SERVER_USAGE|HANGING_PROMISE_REJECTION|NEXT_)/.test(digest);
 }
 
-/** Return a copy of an error with another outcome. */
+/** Return an error with this outcome. */
 export function withOutcome(error: KvcoreError, outcome: Outcome): KvcoreError {
-  if (error.outcome === outcome) return error;
+  return error.outcome === outcome ? error : copyError(error, outcome);
+}
+
+/** Return a copy of the error of a request. */
+export function copyError(error: KvcoreError, outcome = error.outcome): KvcoreError {
   const details = { ...error, outcome, cause: error.cause };
   return error instanceof UnavailableError
     ? new UnavailableError(error.message, details)

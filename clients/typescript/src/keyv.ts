@@ -109,9 +109,10 @@ export class KeyvStore {
   async set(key: string, value: unknown, ttlMs?: number): Promise<boolean> {
     const put = this.#buildPut(key, value, ttlMs);
     await this.#checkValues([put]);
+    // The put ends at the same deadline by itself. With a signal of its own, it could not share a request.
     await this.#withDeadline("unknown", (signal) =>
       this.#client
-        .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED, signal })
+        .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED })
         .catch((error) => this.#deleteAndThrow([put], error, signal)),
     );
     return true;
@@ -133,7 +134,14 @@ export class KeyvStore {
 
   /** Return true if the key existed. Of concurrent calls, only one does. */
   async delete(key: string): Promise<boolean> {
-    return this.deleteMany([key]);
+    // The steps of `#deleteExisting`, but with single calls, which the client can join with others.
+    const name = this.#buildKey(key);
+    return this.#withDeadline("unknown", async (signal) => {
+      const value = await this.#client.get(name, { fromStore: true, signal });
+      if (!value) return false;
+      const result = await this.#client.delete(name, { ifMatch: value.version, signal }).catch(keepFailedCondition);
+      return isApplied(result) && readEntry(value) !== undefined;
+    });
   }
 
   /** Return true if all keys existed, false if none did, and otherwise one result for each key, as Keyv 6 needs. */
@@ -249,6 +257,11 @@ export class KeyvStore {
 function readEntry(value: Value | undefined): Entry | undefined {
   const entry = value?.json<Entry>();
   return entry?.expires !== undefined && Date.now() > entry.expires ? undefined : entry;
+}
+
+function keepFailedCondition(error: unknown): ConditionFailedError {
+  if (error instanceof ConditionFailedError) return error;
+  throw error;
 }
 
 /** Return false if a condition failed. Throw any other error. */

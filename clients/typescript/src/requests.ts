@@ -143,14 +143,7 @@ export function encodeOperation(operation: Operation | Check, idempotencyKey: st
   if (!Object.hasOwn(OPTIONS, op))
     throw new TypeError(`unknown op ${op}; use one of ${Object.keys(OPTIONS).join(", ")}`);
   checkOptions(operation, "op", "key", ARGUMENTS[op], ...OPTIONS[op]);
-  const { ifMatch, ifAbsent } = operation as Conditions;
-  const members = {
-    op,
-    key: checkText("key", key),
-    if_match: ifMatch === undefined ? undefined : checkText("ifMatch", ifMatch),
-    if_none_match: ifAbsent ? "*" : undefined,
-    idempotency_key: idempotencyKey,
-  };
+  const members = { op, key: checkText("key", key), ...buildConditions(operation as Conditions, idempotencyKey) };
   switch (operation.op) {
     case "get":
     case "delete":
@@ -169,14 +162,25 @@ export function encodeOperation(operation: Operation | Check, idempotencyKey: st
   }
 }
 
-function embed(members: object, value: string | Bytes): string {
+/** Return the members of an operation that take the place of the headers of a conditional write. */
+export function buildConditions({ ifMatch, ifAbsent }: Conditions, idempotencyKey: string | undefined): object {
+  return {
+    if_match: ifMatch === undefined ? undefined : checkText("ifMatch", ifMatch),
+    if_none_match: ifAbsent ? "*" : undefined,
+    idempotency_key: idempotencyKey,
+  };
+}
+
+/** Return the JSON of an operation, with a result of `encodeValue` if it has one. */
+export function embed(members: object, value: string | Bytes | undefined): string {
+  if (value === undefined) return stringify(members);
   const member = typeof value === "string" ? `"value":${value}` : `"value_base64":"${toBase64(value)}"`;
   return `${stringify(members).slice(0, -1)},${member}}`;
 }
 
 function toBase64(bytes: Bytes): string {
-  const step = 8192; // a call takes only so many arguments
+  const step = 8192; // a call takes only so many arguments, and spreading them would be several times slower
   let binary = "";
-  for (let at = 0; at < bytes.length; at += step) binary += String.fromCharCode(...bytes.subarray(at, at + step));
+  for (let at = 0; at < bytes.length; at += step) binary += Reflect.apply(String.fromCharCode, null, bytes.subarray(at, at + step));
   return btoa(binary);
 }

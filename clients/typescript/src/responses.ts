@@ -36,6 +36,7 @@ export interface Paged {
 let encoder: TextEncoder | undefined;
 let decoder: TextDecoder | undefined;
 
+const KEY_NOT_FOUND = "/problems/key-not-found";
 const VERSION = /^(?:[0-9a-f]{24}){1,2}$/;
 /** A proxy that compresses a response puts `W/` before the ETag, or a suffix such as `-gzip` after the version. */
 const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})(?:-[!#-~]+)?"$/;
@@ -63,12 +64,20 @@ export function parseValue(reply: Reply): Value | undefined {
     throw error;
   }
   const value = toRawValue(reply);
-  // A proxy can drop Content-Length, and die within the body. fetch takes that for the end of the response.
-  const size = reply.headers.get("Value-Size")?.trim();
-  if (size !== undefined && Number(size) !== reply.body.length) {
-    throw new UnavailableError(`the value has ${size} bytes, but ${reply.body.length} have arrived`, { outcome: "unknown" });
-  }
+  const cut = describeCut(reply);
+  if (cut) throw new UnavailableError(cut, { outcome: "unknown" });
   return value;
+}
+
+/** A proxy can drop Content-Length, and die within the body. `fetch` takes that for the end of the response. */
+function describeCut({ headers, body }: Reply): string | undefined {
+  const size = headers.get("Value-Size");
+  if (size !== null) {
+    return Number(size) === body.length ? undefined : `the value has ${size} bytes, but ${body.length} have arrived`;
+  }
+  // HTTP/2 needs neither of these headers, and never has `Connection`.
+  const hasStatedEnd = headers.has("Content-Length") || headers.has("Transfer-Encoding") || !headers.has("Connection");
+  return hasStatedEnd ? undefined : "the value may be cut off, because its response lacks Value-Size";
 }
 
 function toRawValue(reply: Reply): Value {
@@ -103,14 +112,16 @@ export function parsePatched(reply: Reply, key: string): Value {
 export function parseResults(operations: readonly (Operation | Check)[], reply: Reply): (Result | KvcoreError)[] {
   const { data } = parseJson(reply);
   expect(data.length === operations.length);
-  return operations.map(({ op, key }, index) => {
-    const item = data[index];
-    if (op === "check") return undefined;
-    if (item.value_gone) return new ValueGoneError(item.version);
-    if (!item.problem) return op === "put" || op === "delete" ? toWritten(item) : toValue(item);
-    const error = buildError(item.problem, 0, key);
-    return op === "get" && isMissing(error) ? undefined : error;
-  });
+  return operations.map((operation, index) => parseResult(operation, data[index]));
+}
+
+/** Return the result or the error of one operation of a batch. */
+export function parseResult({ op, key }: { op: string; key: string }, item: any, retryAfterMs = 0): Result | KvcoreError {
+  if (op === "check") return undefined;
+  if (item.value_gone) return new ValueGoneError(item.version);
+  if (!item.problem) return op === "put" || op === "delete" ? toWritten(item) : toValue(item);
+  // An error is expensive, because it records the stack.
+  return op === "get" && item.problem.type === KEY_NOT_FOUND ? undefined : buildError(item.problem, retryAfterMs, key);
 }
 
 export function parseKeyPage(reply: Reply): KeyPage {
@@ -181,12 +192,12 @@ export function parseChangePage(reply: Reply): ChangePage {
   return { changes: data.map(toChange), cursor, more, time: parseTime(time) };
 }
 
-function expect(condition: boolean): asserts condition {
+export function expect(condition: boolean): asserts condition {
   if (!condition) throw new Error("unexpected response");
 }
 
 function isMissing(error: unknown): boolean {
-  return error instanceof KvcoreError && error.type === "/problems/key-not-found";
+  return error instanceof KvcoreError && error.type === KEY_NOT_FOUND;
 }
 
 function getVersion(reply: Reply): string | undefined {

@@ -108,9 +108,10 @@ export class Attempts {
     retries: Retries,
     readonly signal: AbortSignal | undefined,
     readonly window = new RetryWindow(),
+    startedAt = performance.now(),
   ) {
     this.#retries = retries;
-    this.#deadline = performance.now() + retries.deadlineMs;
+    this.#deadline = startedAt + retries.deadlineMs;
   }
 
   get remainingMs(): number {

@@ -1,4 +1,5 @@
 import { isNextJsInterruption, isSuccess, isTemporary, KvcoreError, RequestError, UnavailableError } from "./errors.js";
+import { type Join, Joiner } from "./join.js";
 import { buildHeaders, checkOptions } from "./requests.js";
 import { getRetryAfterMs, type Reply } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, isRetryable, resolveRetries } from "./retry.js";
@@ -17,6 +18,8 @@ export interface Call<T> {
   waitMs?: number;
   /** Send it without waiting for a slot. */
   isUrgent?: boolean;
+  /** How it can share a request with concurrent calls. */
+  join?: Join | undefined;
   parse(reply: Reply): T;
 }
 
@@ -26,7 +29,10 @@ interface Exchange {
 }
 
 interface Slots {
-  requests: Semaphore;
+  /** Reads have slots of their own, so that they never wait for writes. */
+  reads: Semaphore;
+  writes: Semaphore;
+  joiner: Joiner;
   lockWatches: Semaphore;
   /** For each key, the last of the updates that have lined up. It is released when that update ends. */
   lastUpdateTurns: Map<string, Semaphore>;
@@ -57,9 +63,14 @@ const TLS_HINTS: [RegExp, string][] = [
   [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `dispatcher` with a client certificate that the node accepts"],
 ];
 
+/** Only Node.js needs it. It is taken now, because a test may install fake timers, which would hold each batch back. */
+const { setImmediate } = globalThis as unknown as { setImmediate(callback: () => void): void };
+
 /** Sends requests to one URL. */
 export class Transport {
   readonly retries: Retries;
+  /** A moving average of the sizes of the values that were read. It stands in for the size of the next. */
+  readBytes = 0;
   readonly #url: string;
   readonly #headers: Record<string, string>;
   readonly #fetch: ClientOptions["fetch"];
@@ -84,12 +95,17 @@ export class Transport {
    *
    * An edge runtime drops the calls of a request that has ended: they never settle, and their timers never fire. They
    * would keep their slots forever. So only calls that start together, and thus belong to one request, share slots.
-   * The `fetch` of Node.js always settles, so there all calls share them.
+   * The `fetch` of Node.js always settles, so there all calls share them. The same holds for batches.
    */
   getSlots(): Slots {
-    if (!this.#slots && (this.#fetch || !isNodeJs())) void Promise.resolve().then(() => (this.#slots = undefined));
-    return (this.#slots ??= {
-      requests: new Semaphore(MAX_REQUESTS),
+    if (this.#slots) return this.#slots;
+
+    const isShared = !this.#fetch && isNodeJs();
+    if (!isShared) void Promise.resolve().then(() => (this.#slots = undefined));
+    return (this.#slots = {
+      reads: new Semaphore(MAX_REQUESTS),
+      writes: new Semaphore(MAX_REQUESTS),
+      joiner: new Joiner(this, isShared ? waitForEvents : undefined),
       lockWatches: new Semaphore(MAX_LOCK_WATCHES),
       lastUpdateTurns: new Map(),
     });
@@ -101,7 +117,10 @@ export class Transport {
     let failure: KvcoreError | undefined;
     for (;;) {
       try {
-        return await this.attempt(call, attempts);
+        if (!call.join || failure || isNextJs()) return await this.attempt(call, attempts, effect === "read");
+        const { joiner, reads, writes } = this.getSlots();
+        attempts.slots = effect === "read" ? reads : writes;
+        return await joiner.attempt(call, call.join, attempts);
       } catch (error) {
         signal?.throwIfAborted();
         if (!(error instanceof KvcoreError)) throw error;
@@ -113,18 +132,27 @@ export class Transport {
   }
 
   /** Send a call once, as soon as a slot is free. */
-  async attempt<T>(call: Call<T>, attempts: Attempts): Promise<T> {
-    const slots = call.isUrgent ? undefined : (attempts.slots ??= this.getSlots().requests);
-    if (slots && !(await slots.acquire(attempts.remainingMs, attempts.signal))) {
+  async attempt<T>(call: Call<T>, attempts: Attempts, isRead: boolean): Promise<T> {
+    const send = () => {
+      attempts.window.recordAttempt();
+      return this.send(call, attempts.signal, attempts.remainingMs);
+    };
+    if (call.isUrgent) return send();
+    attempts.slots ??= isRead ? this.getSlots().reads : this.getSlots().writes;
+    return this.withSlot(attempts.slots, attempts, send);
+  }
+
+  /** Run `send` as soon as a slot is free. */
+  async withSlot<T>(slots: Semaphore, attempts: Attempts, send: () => Promise<T>): Promise<T> {
+    if (!(await slots.acquire(attempts.remainingMs, attempts.signal))) {
       attempts.signal?.throwIfAborted();
       const message = `not sent, because ${MAX_REQUESTS} other requests were waiting for ${this.#url}`;
       throw new UnavailableError(message, { outcome: "not-applied" });
     }
     try {
-      attempts.window.recordAttempt();
-      return await this.send(call, attempts.signal, attempts.remainingMs);
+      return await send();
     } finally {
-      slots?.release();
+      slots.release();
     }
   }
 
@@ -135,7 +163,10 @@ export class Transport {
     const timeoutMs = Math.min(remainingMs, this.retries.tryTimeoutMs + (call.waitMs ?? 0) + bodyMs);
     const { reply, route } = await this.#exchange(call, signal, timeoutMs);
     try {
-      return call.parse(reply);
+      const result = call.parse(reply);
+      // A batch succeeds as a whole, and has the errors of its operations among its results.
+      if (route && Array.isArray(result) && result.some(mayBeLocalOutage)) this.#router?.doubt(route);
+      return result;
     } catch (error) {
       const failure = error instanceof KvcoreError ? this.#explain(error) : this.#buildForeignError(reply);
       if (route && mayBeLocalOutage(failure)) this.#router?.doubt(route);
@@ -238,9 +269,22 @@ export class Transport {
 }
 
 /** Return true if a node cannot reach its servers, or a proxy its nodes. New connections would add to an overload. */
-function mayBeLocalOutage(error: KvcoreError): boolean {
+function mayBeLocalOutage(error: unknown): boolean {
   if (!(error instanceof UnavailableError) || error.isFailover) return false;
   return error.type === "/problems/unavailable" || (error.type === undefined && error.status! >= 502);
+}
+
+/**
+ * Next.js learns from each `fetch` that a page is dynamic, and interrupts it during a prerender. So a call must not
+ * travel in the `fetch` of another page.
+ */
+function isNextJs(): boolean {
+  return Symbol.for("next-patch") in globalThis;
+}
+
+/** Resolve when Node.js has handled the events that are due, such as other requests that a server has received. */
+function waitForEvents(): Promise<void> {
+  return new Promise((resolve) => setImmediate(resolve));
 }
 
 /** Other runtimes imitate `process`, but have their own user agent. */

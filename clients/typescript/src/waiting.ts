@@ -10,11 +10,17 @@ const callbacksBySignal = new WeakMap<AbortSignal, Set<() => void>>();
 export function setAlarm(ms: number, signal: AbortSignal | undefined, callback: () => void): () => void {
   signal?.throwIfAborted();
   const timer = setTimeout(callback, Math.min(Math.max(ms, 0), MAX_TIMER_MS));
-  const callbacks = signal && getCallbacks(signal).add(callback);
+  const forget = signal && onAbort(signal, callback);
   return () => {
     clearTimeout(timer);
-    callbacks?.delete(callback);
+    forget?.();
   };
+}
+
+/** Call `callback` when the signal aborts. Return a function that cancels this. */
+export function onAbort(signal: AbortSignal, callback: () => void): () => void {
+  const callbacks = getCallbacks(signal).add(callback);
+  return () => void callbacks.delete(callback);
 }
 
 // Calls that share a signal share one listener, because Node.js warns of more than ten.

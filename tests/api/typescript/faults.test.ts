@@ -36,12 +36,16 @@ function first([result]: unknown[]): void {
   if (result instanceof Error) throw result;
 }
 
-test.each([3, 0])("a value that ends with its connection after %i bytes is read again", async (size) => {
+test.each([
+  [3, "content-length"],
+  [0, "content-length"],
+  [3, "content-length|value-size"],
+])("a value that ends with its connection after %i bytes is read again, without %s", async (size, dropped) => {
   const key = newKey();
   await client.put(key, 123456);
   const cut: Fault = async (response, forward) => {
     const { headers, body } = await forward();
-    const lines = Object.entries(headers!).filter(([name]) => !/^(content-length|connection|keep-alive)$/i.test(name));
+    const lines = Object.entries(headers!).filter(([name]) => !name.match(`^(${dropped}|connection)$`));
     const head = ["HTTP/1.1 200 OK", "Connection: close", ...lines.map((line) => line.join(": "))].join("\r\n");
     response.socket!.end(`${head}\r\n\r\n${Buffer.from(body!).toString().slice(0, size)}`);
   };
@@ -252,7 +256,9 @@ test("a signal ends requests, pauses and waits for a slot, and the client stays 
   const proxy = await startProxy(faults, { retries });
   const controller = new AbortController();
   const { signal } = controller;
-  const calls = Array.from({ length: 100 }, () => proxy.client.get("k", { signal }).catch((error) => error));
+  // Each `head` takes a slot. The reads after them wait for one as a batch.
+  const read = (index: number) => proxy.client[index < 80 ? "head" : "get"]("k", { signal });
+  const calls = Array.from({ length: 100 }, (_, index) => read(index).catch((error) => error));
   await vi.waitFor(() => expect(proxy.requests.length).toBe(65), { timeout: 30_000 });
   controller.abort("stop");
   expect(new Set(await Promise.all(calls))).toEqual(new Set(["stop"]));
@@ -264,14 +270,14 @@ test.each(["an edge runtime", "another fetch"])("with %s, no call waits for call
   const realFetch = fetch;
   let dropped = 0;
   const drop = (target: string, init: RequestInit) =>
-    target.endsWith("dropped") ? new Promise<never>(() => dropped++) : realFetch(target, init);
+    `${target}${init.body}`.includes("dropped") ? new Promise<never>(() => dropped++) : realFetch(target, init);
   onTestFinished(() => void vi.unstubAllGlobals());
   if (kind === "an edge runtime") {
     vi.stubGlobal("navigator", { userAgent: "Cloudflare-Workers" }).stubGlobal("fetch", drop);
   }
   const retries = { deadlineMs: Infinity, tryTimeoutMs: Infinity };
   const client = new Client(url, { retries, fetch: kind === "another fetch" ? drop : undefined });
-  for (let count = 0; count < 200; count++) void client.get("dropped");
+  for (let count = 0; count < 200; count++) void client[count % 2 ? "head" : "get"]("dropped");
   await vi.waitFor(() => expect(dropped).toBe(64));
   expect(await client.get(newKey(), { signal: AbortSignal.timeout(10_000) })).toBeUndefined();
 });

@@ -56,7 +56,7 @@ export function refuse(status: number, name: string, outcome?: string, headers =
 /** Serve the node below /prefix. The first requests meet the faults, one each. */
 export async function startProxy(faults: Fault[] = [], options: ClientOptions = {}) {
   const requests: IncomingMessage[] = [];
-  const server = createServer(async (incoming, response) => {
+  const server = createServer({ maxHeaderSize: 1 << 20 }, async (incoming, response) => {
     const fault = faults[requests.push(incoming) - 1] ?? pass;
     const body = await buffer(incoming);
     const forward = async () => {
