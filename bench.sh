@@ -13,6 +13,6 @@ cd "$here"
 case "${1:-}" in
 publish | -h | --help) prepare_environment "" "" ;;
 guard | baseline) prepare_environment servers "valgrind:valgrind cc:gcc" ;;
-*) prepare_environment servers "wrk:wrk etcd:etcd-server etcdctl:etcd-client webdis:webdis" ;;
+*) prepare_environment servers "wrk:wrk etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client webdis:webdis" ;;
 esac
 exec python -m bench "$@"

@@ -48,8 +48,6 @@ class _BulkNode(Embedded):
 class _BulkEtcd(Etcd):
     """One etcd member, through etcdctl."""
 
-    name = "etcd (gRPC)"
-
     def start(self) -> None:
         self._etcdctl = find_executable("etcdctl", package="etcd-client")
         super().start()

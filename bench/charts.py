@@ -36,7 +36,7 @@ def draw(result: Result, path: Path) -> None:
 
         versions = " and ".join(re.findall(r"(?:etcd|Consul) v?[\d.]+", result.environment))
         note = f"Bars are the medians of the runs, and lines are their ranges. {versions} are old versions."
-        chart.supxlabel(f"{note}\nThe JSON gateway costs etcd more CPU than its native gRPC interface.", fontsize=9)
+        chart.supxlabel(f"{note}\nEach system has 64 connections. etcd is faster if all calls share one.", fontsize=9)
         chart.savefig(path, metadata={"Date": None, "Creator": None})
 
 

@@ -1,16 +1,17 @@
-"""The part of the benchmark that compares the Python client with redis-py."""
+"""The part of the benchmark that compares the clients with those of Redis and etcd."""
 
 import asyncio
 import gc
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
 from functools import partial
 from itertools import cycle
 from typing import Any, Final
 
 import django
+import grpc
 import redis
 import redis.asyncio
 from django.core.cache import CacheHandler
@@ -18,9 +19,11 @@ from django.utils.connection import ConnectionProxy
 
 from bench.context import BenchContext, temporary_folder
 from bench.data import make_value
+from bench.etcd import EtcdClient
 from bench.load import CONNECTIONS
 from bench.measure import HOT_KEYS, KEYS, Sample, Turn, compare, wait_until_idle
-from bench.systems import Embedded, WithQueue, start_available
+from bench.systems import Embedded, Etcd, WithQueue, start_available
+from bench.typescript import PEERS, NodeApplication
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from deploy.servers import MissingServerError, NginxProxy, RedisServers, ServerError
@@ -29,11 +32,11 @@ from kvcore.client import AsyncClient, Client
 from kvcore.errors import KvcoreError
 
 _VALUE: Final = make_value().encode()
-_CLIENT_ERRORS: Final = (KvcoreError, redis.RedisError)
+_CLIENT_ERRORS: Final = (KvcoreError, redis.RedisError, grpc.RpcError)
 
 
 def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """The Python client and its near cache, compared with redis-py."""
+    """The clients for Python and TypeScript, compared with those of Redis and etcd."""
     servers = stack.enter_context(RedisServers(protect_sentinels=True))
     redis_url = f"redis://:{servers.password}@{servers.master.address}"
     with redis.Redis.from_url(redis_url) as connection:
@@ -41,6 +44,11 @@ def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sa
     context.versions |= {servers.version, f"redis-py {redis.__version__}", f"Django {django.__version__}"}
     for node in start_available([Embedded(context, stack)]):
         yield from _embedded_cases(context, node, redis_url, runs)
+        with ExitStack() as rivals:
+            for etcd in start_available([Etcd(context, rivals)]):
+                etcd.load(HOT_KEYS)
+                yield from _grpcio_cases(context, node, etcd, runs)
+                yield from _typescript_cases(context, rivals, node, {"etcd3": etcd.url, "redis": redis_url}, runs)
     for queued_node in start_available([WithQueue(context, stack)]):
         yield from _proxy_cases(context, stack, queued_node, redis_url, runs)
 
@@ -74,6 +82,37 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
     with closing(plain._client):
         turn, reference = (partial(run_sync, _get_from(cache), context.seconds) for cache in (plain, rival))
         yield from compare(node, "Django's cache.get ÷ Django's Redis backend", runs, turn, reference)
+
+
+def _grpcio_cases(context: BenchContext, node: Embedded, etcd: Etcd, runs: range) -> Iterator[Sample]:
+    @asynccontextmanager
+    async def open_etcd() -> AsyncIterator[EtcdClient]:
+        async with grpc.aio.insecure_channel(etcd.server.address) as channel:
+            yield EtcdClient(channel)
+
+    context.versions.add(f"grpcio {grpc.__version__}")
+    for method, call in {"get": _get, "put": _put}.items():
+        turn = partial(_run_async, partial(AsyncClient, node.url), call, context.seconds)
+        reference = partial(_run_async, open_etcd, call, context.seconds)
+        yield from compare(node, f"AsyncClient.{method}, 64 tasks ÷ grpcio on etcd", runs, turn, reference)
+
+
+def _typescript_cases(
+    context: BenchContext, stack: ExitStack, node: Embedded, urls: dict[str, str], runs: range
+) -> Iterator[Sample]:
+    """`urls` has the server of each of the `PEERS`."""
+    try:
+        application = NodeApplication(stack)
+    except MissingServerError as error:
+        context.skip("TypeScript", error)
+        return
+
+    context.versions |= {application.version, f"etcd3 {PEERS['etcd3']}", f"node-redis {PEERS['redis']}"}
+    for peer, name in {"etcd3": "etcd3", "redis": "node-redis"}.items():
+        for method in ("get", "put"):
+            turn = partial(application.run, "kvcore", node.url, method, context.seconds)
+            reference = partial(application.run, peer, urls[peer], method, context.seconds)
+            yield from compare(node, f"TypeScript {method}, 64 callers ÷ {name}", runs, turn, reference)
 
 
 def _proxy_cases(

@@ -26,7 +26,7 @@ _FILL_SQLITE: Final = """
 
 
 def make_key(number: int) -> str:
-    """Return a key. It is also valid Base64, which etcd requires."""
+    """Return a key."""
     return f"user{number:08}"
 
 

@@ -1,8 +1,9 @@
-"""Load generators: wrk for full load, and a small HTTP client for fixed rates and dependent requests."""
+"""Load generators: wrk and h2load for full load, and a small client for fixed rates and dependent requests."""
 
 import json
 import math
 import random
+import re
 import select
 import socket
 import subprocess
@@ -17,6 +18,7 @@ from typing import Final, NamedTuple
 
 import httptools
 
+from bench.grpc_wire import GrpcChannel, is_call
 from deploy.servers.ports import HOST
 
 CONNECTIONS: Final = 64
@@ -24,7 +26,7 @@ _TIMEOUT_S: Final = 20
 
 
 class Request(NamedTuple):
-    """A complete HTTP request and the status that counts as success."""
+    """A complete request of HTTP/1.1 or a call of gRPC, and the status that counts as success."""
 
     wire: bytes
     status: int
@@ -82,6 +84,35 @@ def wrk(port: int, template: Request, keys: int, seconds: int, connections: int 
     return LoadStats(**json.loads(result.stdout.splitlines()[-1]))
 
 
+def h2load(port: int, call: Request, seconds: int, connections: int, streams: int) -> LoadStats:
+    """Apply full load with one call of gRPC, of which each connection has `streams` in progress."""
+    sizes = []
+
+    def measure_response() -> Operation:
+        _, body = yield call.wire
+        sizes.append(len(body))
+        return True
+
+    run_load(port, [measure_response()], connections=1)
+    path, _, body = call.wire.partition(b" ")
+    with tempfile.NamedTemporaryFile(prefix="kvcore-bench-", buffering=0) as file:
+        file.write(body)
+        command = ["h2load", f"-D{seconds}", f"-c{connections}", f"-m{streams}", "-d", file.name]
+        command += [
+            "-H",
+            "content-type: application/grpc",
+            "-H",
+            "te: trailers",
+            f"http://{HOST}:{port}{path.decode()}",
+        ]
+        output = subprocess.check_output(command, text=True)
+
+    # An error of gRPC has the status 200 too, but no body.
+    done, body_bytes = (int(re.findall(pattern, output)[0]) for pattern in (r"(\d+) done", r"\((\d+)\) data"))
+    succeeded = min(done, body_bytes // sizes[0]) if any(sizes) else 0
+    return LoadStats(succeeded, done - succeeded, seconds)
+
+
 def run_load(
     port: int, operations: Iterable[Operation], *, connections: int = CONNECTIONS, rate: float = 0
 ) -> LoadStats:
@@ -117,14 +148,29 @@ class _Connection:
         self.on_body = self.chunks.append
         self.status = 0
         self.idle_since_s = 0.0
-        self.parser = httptools.HttpResponseParser(self)
+        self._parser = httptools.HttpResponseParser(self)
+        self._grpc: GrpcChannel | None = None
+
+    @property
+    def is_grpc(self) -> bool:
+        """Whether the server may send something between two responses, as HTTP/2 does for its flow control."""
+        return self._grpc is not None
 
     def on_message_complete(self) -> None:
-        self.status = self.parser.get_status_code()
+        self.status = self._parser.get_status_code()
+
+    def feed_data(self, data: bytes) -> None:
+        (self._grpc or self._parser).feed_data(data)
+        if self._grpc and self._grpc.has_ended:
+            self.chunks = self._grpc.chunks
+            self.status = 200 if self.chunks else 500
 
     def send(self, wire: bytes) -> None:
         self.status = 0
         self.chunks.clear()
+        if is_call(wire):
+            self._grpc = self._grpc or GrpcChannel()
+            wire = self._grpc.encode(wire)
         with suppress(ConnectionError):  # the next read reports it
             self.socket.sendall(wire)
 
@@ -166,12 +212,12 @@ class _LoadGenerator:
     def _receive(self, descriptor: int) -> None:
         connection = self._open[descriptor]
         try:
-            connection.parser.feed_data(data := connection.socket.recv(65536))
+            connection.feed_data(data := connection.socket.recv(65536))
         except ConnectionError, httptools.HttpParserError:
             data = b""
-        if not data or connection.operation is None:
+        if not data or (connection.operation is None and not connection.is_grpc):
             self._drop(descriptor)
-        elif connection.status:
+        elif connection.operation and connection.status:
             try:
                 connection.send(connection.operation.send((connection.status, b"".join(connection.chunks))))
             except StopIteration as end:

@@ -12,7 +12,7 @@ import grpc
 
 from bench.context import BenchContext
 from bench.data import make_value
-from bench.etcd import EtcdLocks
+from bench.etcd import EtcdClient
 from bench.measure import Sample, compare_cpu, precise_cpu_s, wait_until_idle
 from bench.systems import Embedded, Etcd, System, start_available
 from kvcore.client import AsyncClient
@@ -50,7 +50,7 @@ async def _connect(system: System) -> AsyncIterator[_Lock]:
     if isinstance(system, Etcd):
         # Without the option, all channels would share one connection.
         async with grpc.aio.insecure_channel(system.server.address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-            yield EtcdLocks(channel).lock
+            yield EtcdClient(channel).lock
     else:
         async with AsyncClient(system.url) as client:
             yield client.lock

@@ -12,7 +12,8 @@ from typing import Final
 import msgspec
 
 from bench.data import KEY_TEMPLATE, make_key
-from bench.load import CONNECTIONS, LoadStats, Operation, Request, connect, percentile, run_load, send, wrk
+from bench.grpc_wire import is_call
+from bench.load import CONNECTIONS, LoadStats, Operation, Request, connect, h2load, percentile, run_load, send, wrk
 from bench.systems import System
 from deploy.servers import ServerError, ServerProcess
 from deploy.servers.process import wait_until
@@ -103,8 +104,16 @@ def measure(system: System, load: Callable[[], LoadStats]) -> Sample:
 
 
 def full_load(system: System, method: Method, keys: int = HOT_KEYS, connections: int = CONNECTIONS) -> Sample:
-    """Measure full load with wrk: each connection sends its next request as soon as it has a response."""
-    return measure(system, lambda: wrk(system.port, method(KEY_TEMPLATE), keys, system.context.seconds, connections))
+    """Measure full load: each connection sends its next request as soon as it has a response."""
+    template = method(KEY_TEMPLATE)
+    if is_call(template.wire):
+        return grpc_load(system, method, connections)
+    return measure(system, lambda: wrk(system.port, template, keys, system.context.seconds, connections))
+
+
+def grpc_load(system: System, method: Method, connections: int, streams: int = 1) -> Sample:
+    """Measure full load over gRPC. All calls have the same key, because h2load can send only one body."""
+    return measure(system, lambda: h2load(system.port, method(KEYS[0]), system.context.seconds, connections, streams))
 
 
 def closed_loop_load(system: System, operations: Iterable[Operation], connections: int) -> Sample:

@@ -6,7 +6,8 @@ from functools import partial
 
 from bench.context import BenchContext
 from bench.data import VALUE_BYTES
-from bench.measure import HOT_KEYS, Sample, closed_loop_load, compare, repeat, wait_until_idle
+from bench.load import CONNECTIONS
+from bench.measure import HOT_KEYS, Sample, closed_loop_load, compare, full_load, grpc_load, repeat, wait_until_idle
 from bench.systems import Consul, Embedded, Etcd, FastApiService, System, WithQueue, start_available
 
 
@@ -15,10 +16,26 @@ def rivals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sam
     compare_with = partial(_compare_with, context, runs)
     # The cases without backends come first, because idle backends use the CPU too.
     yield from compare_with(Embedded, Etcd, {"writes on one connection": "put"})
+    yield from _compare_with_multiplexing(context, runs)
     large = {"reads of 1 MiB": "get", "writes of 1 MiB": "put"}
     yield from compare_with(Embedded, Consul, large, keys=32, size=1 << 20, connections=16)
     small = {"reads on one connection": "get", "writes on one connection": "put"}
     yield from compare_with(WithQueue, FastApiService, small)
+
+
+def _compare_with_multiplexing(context: BenchContext, runs: range) -> Iterator[Sample]:
+    """A client of etcd sends all its calls on one connection, where etcd reads many of them at once."""
+    with ExitStack() as stack:
+        etcd, node = Etcd(context, stack), Embedded(context, stack)
+        if len(start_available([etcd, node])) < 2:
+            return
+        for system in (etcd, node):
+            system.load(HOT_KEYS)
+
+        for case, method in {"reads": "get", "writes": "put"}.items():
+            turn = partial(full_load, node, getattr(node, method))
+            reference = partial(grpc_load, etcd, getattr(etcd, method), connections=1, streams=CONNECTIONS)
+            yield from compare(node, f"64 {case} at once ÷ etcd (gRPC) on one connection", runs, turn, reference)
 
 
 def _compare_with(

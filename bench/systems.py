@@ -1,6 +1,5 @@
 """The systems under test: how to start each one, and how to read and write a key."""
 
-import base64
 import json
 import secrets
 import subprocess
@@ -18,6 +17,7 @@ from redis import Redis
 
 from bench.context import BenchContext, is_queue_empty, progress, temporary_folder
 from bench.data import BATCH, VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
+from bench.grpc_wire import build_call, encode_message
 from bench.load import Operation, Request, request, run_load, send
 from deploy.local.topology import DEFAULT_CACHE_MAX_KEYS, Topology
 from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
@@ -299,9 +299,9 @@ class FastApiService(System):
 
 
 class Etcd(System):
-    """One etcd member, through its JSON gateway."""
+    """One etcd member, over gRPC."""
 
-    name = "etcd (JSON gateway)"
+    name = "etcd (gRPC)"
 
     def start(self) -> None:
         etcd = find_executable("etcd", package="etcd-server")
@@ -313,11 +313,11 @@ class Etcd(System):
         self.server = self._run([*command, f"--initial-cluster=default={peers}", *limits])
 
     def get(self, key: str) -> Request:
-        return request("POST", "/v3/kv/range", f'{{"key":"{key}"}}')
+        return Request(build_call("etcdserverpb.KV/Range", encode_message(key.encode())), 200)
 
     def put(self, key: str) -> Request:
-        value = base64.b64encode(make_value(self.size).encode()).decode()
-        return request("POST", "/v3/kv/put", f'{{"key":"{key}","value":"{value}"}}')
+        message = encode_message(key.encode(), make_value(self.size).encode())
+        return Request(build_call("etcdserverpb.KV/Put", message), 200)
 
 
 class Consul(System):

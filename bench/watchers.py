@@ -6,11 +6,11 @@ does, so the benchmark would measure that client.
 
 import selectors
 import socket
-import struct
 import time
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from bench.grpc_wire import GrpcChannel, build_call, encode_message
 from deploy.servers import ServerError
 from deploy.servers.ports import HOST
 
@@ -73,37 +73,9 @@ class Watchers:
 
 
 def build_etcd_watch(prefix: str) -> bytes:
-    """Return all that a gRPC client must send to watch a short prefix. See RFC 9113, and rpc.proto of etcd."""
+    """Return all that a gRPC client must send to watch a prefix. See rpc.proto of etcd."""
     key = prefix.encode()
     range_end = key[:-1] + bytes([key[-1] + 1])
     # The watch starts at revision 1, so that it misses nothing if etcd registers it late.
-    create_request = b"\x0a" + _with_length(key) + b"\x12" + _with_length(range_end) + b"\x18\x01"
-    message = b"\x0a" + _with_length(create_request)
-
-    headers = {
-        b":method": b"POST",
-        b":scheme": b"http",
-        b":path": b"/etcdserverpb.Watch/Watch",
-        b":authority": HOST.encode(),
-        b"content-type": b"application/grpc",
-        b"te": b"trailers",
-    }
-    header_block = b"".join(b"\x00" + _with_length(name) + _with_length(text) for name, text in headers.items())
-
-    window_bytes = 1 << 30  # so large that the watcher never has to extend it
-    frames = [
-        _build_frame(4, struct.pack(">HI", 4, window_bytes)),  # SETTINGS, with the window of a stream
-        _build_frame(8, struct.pack(">I", window_bytes)),  # WINDOW_UPDATE, for the connection
-        _build_frame(1, header_block, flags=4, stream_id=1),  # HEADERS, with END_HEADERS
-        _build_frame(0, struct.pack(">BI", 0, len(message)) + message, stream_id=1),  # DATA
-    ]
-    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"".join(frames)
-
-
-def _with_length(data: bytes) -> bytes:
-    """Return a string of less than 127 bytes, as both Protocol Buffers and HPACK encode it."""
-    return bytes([len(data)]) + data
-
-
-def _build_frame(frame_type: int, payload: bytes, *, flags: int = 0, stream_id: int = 0) -> bytes:
-    return len(payload).to_bytes(3) + struct.pack(">BBI", frame_type, flags, stream_id) + payload
+    call = build_call("etcdserverpb.Watch/Watch", encode_message(encode_message(key, range_end, 1)))
+    return GrpcChannel().encode(call, ends_stream=False)

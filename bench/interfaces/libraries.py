@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, closing
@@ -14,10 +13,9 @@ from typing import Any
 import msgspec
 import redis
 
-from bench.context import temporary_folder
 from bench.data import BATCH
 from bench.interfaces.jobs import DATABASE, Job
-from bench.systems import ROOT
+from bench.typescript import pack_client
 from deploy.servers import ServerError
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST
@@ -182,11 +180,8 @@ class TypeScriptClient:
     """The TypeScript client in Node.js, which runs `client.mjs`. Each time includes one message through a pipe."""
 
     def __init__(self, stack: ExitStack, url: str) -> None:
-        npm, node = find_executable("npm", package="npm"), find_executable("node", package="nodejs")
-        folder = temporary_folder(stack) / "client"
-        shutil.copytree(ROOT / "clients/typescript", folder, ignore=shutil.ignore_patterns("node_modules", "dist"))
-        subprocess.run([npm, "pack", "--silent"], cwd=folder, check=True, stdout=subprocess.DEVNULL)  # compiles it
-
+        node = find_executable("node", package="nodejs")
+        folder = pack_client(stack)
         command = [node, str(Path(__file__).with_name("client.mjs")), (folder / "dist/index.js").as_uri(), url]
         self._process = stack.enter_context(
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

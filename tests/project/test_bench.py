@@ -107,6 +107,7 @@ def test_every_part_has_results(tmp_path: Path) -> None:
     """A quick run with kvcore and two rivals measures each part."""
     required(Topology.check_installed)
     require_tool("wrk")
+    require_tool("h2load")
     require_tool("etcd")
     require_tool("etcdctl")
     options = ["--quick", f"--output={tmp_path}", "--only", "embedded", "production", "local", "fastapi", "etcd"]
