@@ -37,6 +37,6 @@ async function run(seconds) {
   return { calls, succeeded, seconds: (performance.now() - startedAt) / 1000, cpu_s: (user + system) / 1e6 };
 }
 
-await run(seconds); // lets Node.js optimise the code
+await run(2 * seconds); // lets Node.js optimise the code
 console.log(JSON.stringify(await run(seconds)));
 process.exit();

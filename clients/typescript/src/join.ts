@@ -46,11 +46,13 @@ interface Member {
 
 /** Fewer calls in progress go alone and at once, so that none of them waits for the large value of another. */
 const MIN_CALLS = 8;
+/** A smaller batch would spend more time on its `fetch` than on its calls. */
+const MIN_SPLIT_CALLS = 32;
 // These are the limits of a request that a node does not treat as heavy.
 const MAX_OPERATIONS = 250;
 const MAX_BYTES = 256 << 10;
 /** A larger value costs more in the JSON of a batch than a request of its own does. */
-const MAX_VALUE_BYTES = 32 << 10;
+const MAX_VALUE_BYTES = 16 << 10;
 /** A group that waits for a connection takes further calls for this long. They lose that much of their deadline. */
 const MAX_OPEN_MS = 50;
 /** A node sends `Retry-After` only for a whole request, and never less than this. */
@@ -95,7 +97,9 @@ export class Joiner {
   #findGroup(join: Join, { signal, slots }: Attempts): Group {
     const kind = `${join.op === "get"} ${join.fromStore} ${join.needsStore} ${join.ack} ${getSignalId(join, signal)}`;
     const open = this.#open.get(kind);
-    if (open?.accepts(join)) return open;
+    // With two batches in progress, the node works on one while this process handles the other.
+    const maxCalls = Math.min(Math.max(this.#calls / 2, MIN_SPLIT_CALLS), MAX_OPERATIONS);
+    if (open?.accepts(join, maxCalls)) return open;
 
     const group = new Group(this.#transport, slots!, () => {
       if (this.#open.get(kind) === group) this.#open.delete(kind);
@@ -139,10 +143,10 @@ class Group {
   }
 
   /** In a batch, only increments can share a key. Reads of one key share an operation. */
-  accepts({ op, key }: Join): boolean {
+  accepts({ op, key }: Join, maxCalls: number): boolean {
     const earlier = this.#opByKey.get(key);
     const mayShareKey = op === earlier && (op === "get" || op === "increment");
-    const hasRoom = this.#members.size < MAX_OPERATIONS && this.#bytes < MAX_BYTES;
+    const hasRoom = this.#members.size < maxCalls && this.#bytes < MAX_BYTES;
     return (!earlier || mayShareKey) && hasRoom && performance.now() - this.#openedAt < MAX_OPEN_MS;
   }
 

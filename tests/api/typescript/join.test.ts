@@ -35,7 +35,7 @@ describe("generated calls", () => {
   const VALUES: [unknown, string?][] = [
     [7],
     [{ value: 'a "value": }', text: "ü\u2028😀", list: [1.5, null] }],
-    ["x".repeat(20_000)],
+    ["x".repeat(10_000)],
     ["x".repeat(40_000)],
     [new Uint8Array([0, 255, 34])],
     [new Uint8Array()],
@@ -143,7 +143,8 @@ describe("generated calls", () => {
 test.each([
   [7, Array(7).fill("/raw")],
   [8, ["/batch"]],
-  [600, Array(3).fill("/batch")],
+  [64, Array(2).fill("/batch")],
+  [1000, Array(7).fill("/batch")],
 ])("%i reads at once need these requests", async (count, paths) => {
   const proxy = await connect();
   const prefix = newKey();
@@ -167,7 +168,7 @@ test("reads of large values go alone, until the values are small again", async (
     await Promise.all(range(64).map(() => proxy.client.get(key)));
     return proxy.requests.length;
   };
-  expect([await read(large), await read(large), await read(small), await read(small)]).toEqual([1, 64, 64, 1]);
+  expect([await read(large), await read(large), await read(small), await read(small)]).toEqual([2, 64, 64, 2]);
 });
 
 test("a read and the renewal of a lock wait for no write", async () => {
@@ -243,7 +244,7 @@ test("an operation that meets an outage has the error of a single request", asyn
 
 test("in Node.js, calls of different events share a batch, also with fake timers", async () => {
   const proxy = await connect();
-  const reads = range(64).map(() => new Promise((resolve) => setImmediate(() => resolve(proxy.client.get(newKey())))));
+  const reads = range(30).map(() => new Promise((resolve) => setImmediate(() => resolve(proxy.client.get(newKey())))));
   await Promise.all(reads);
   expect(listPaths(proxy).sort()).toEqual(["/batch", ...Array(7).fill("/raw")]);
 
