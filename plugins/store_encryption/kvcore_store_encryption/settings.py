@@ -55,12 +55,16 @@ def parse_keys(text: str) -> dict[str, bytes]:
     Raises:
         ValueError: the text is not valid. The message does not quote it.
     """
-    words = [word for line in text.splitlines() for word in line.partition("#")[0].replace(",", " ").split()]
+    words = {
+        f"word {number} in line {line_number} of the keys": word
+        for line_number, line in enumerate(text.splitlines(), 1)
+        for number, word in enumerate(line.partition("#")[0].replace(",", " ").split(), 1)
+    }
     if not words:
         raise ValueError(f"keys is empty: {_ADVICE}")
 
     keys: dict[str, bytes] = {}
-    for number, word in enumerate(words, 1):
+    for place, word in words.items():
         key = b""
         with suppress(ValueError):
             key = b64decode(word, validate=True)
@@ -73,9 +77,9 @@ def parse_keys(text: str) -> dict[str, bytes]:
         elif _LOST_ENTRY.fullmatch(word) and keys:
             keys[word.lower()] = b""
         elif word.lower().startswith("lost"):
-            raise ValueError(f"entry {number} of keys must come after a key, and have the form `{LOST}0a1b2c3d`")
+            raise ValueError(f"{place} must come after a key, and have the form `{LOST}0a1b2c3d`")
         else:
-            raise ValueError(f"entry {number} of keys is neither 32 bytes in base64 nor `{PLAINTEXT}`: {_ADVICE}")
+            raise ValueError(f"{place} is neither 32 bytes in base64 nor `{PLAINTEXT}`: correct it, or {_ADVICE}")
 
     return keys
 

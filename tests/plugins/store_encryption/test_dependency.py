@@ -204,3 +204,8 @@ async def test_plaintext_alone_needs_a_rewritten_store(tmp_path: Path) -> None:
     async with serve(tmp_path, f"plaintext {OLD}") as http:
         await rewrite(http, "plaintext")
     assert await start(tmp_path, "plaintext") == ""
+
+
+def test_a_mistake_in_the_keys_is_named_by_its_line():
+    with pytest.raises(ValueError, match="word 2 in line 4 of the keys"):
+        parse_keys(f"# keys\n\n{NEW}\n{OLD},old\n")
