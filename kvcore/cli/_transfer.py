@@ -300,12 +300,13 @@ def import_keys(
 
         try:
             summary = importer.run(write_batch, lambda current: update_progress(current.read, source.position_bytes()))
-        except BaseException:  # also Ctrl-C; raised again
+        except BaseException as error:  # also Ctrl-C; raised again
             if importer.summary.read:
                 print_message(
                     f"the import was interrupted: {_format_import_summary(importer.summary, dry_run=dry_run)}"
                 )
-            if progress_path and progress_path.exists():
+            is_refused = isinstance(error, SettingsError)  # the same options would be refused again
+            if progress_path and progress_path.exists() and not is_refused:
                 print_message("continue it with --resume")
             raise
 

@@ -166,6 +166,16 @@ def has_text(members: Members) -> bool:
     return bytes(members.get("value", b"")).startswith((b'"', b"null")) and _ENCODING_MEMBERS.isdisjoint(members)
 
 
+def has_base64(members: Members, format_: Format) -> bool:
+    """Return True if the members that this program encodes are valid base64."""
+    try:
+        for name in ("key", "value") if format_ == "etcd" else ("value",):
+            _take_base64(dict(members), name)
+    except RequestError:
+        return False
+    return True
+
+
 def _line_to_item(line: ExportLine) -> ImportItem:
     if isinstance(line.value, Raw):
         if line.value_base64 is not UNSET or (line.media_type or JSON) != JSON:
@@ -214,7 +224,10 @@ def _take_base64(members: Members, name: str) -> bytes:
     try:
         return _take(members, name, bytes) or b""
     except RequestError:
-        raise RequestError(f"the {name} is not base64. If it is decoded already, use --format plain") from None
+        raise RequestError(
+            f"the {name} is not base64. If the file was decoded already, other entries are now stored wrongly: import"
+            " the whole file again with --format plain --overwrite"
+        ) from None
 
 
 def _take_etcd_item(members: Members, media_type: str) -> ImportItem:

@@ -1,7 +1,8 @@
 """Decides in which format each entry of a file is, and refuses a file that is unclear.
 
 The values of etcd and Consul are base64, but no member says so, and words such as "test" are valid base64 too. So the
-content of a value never decides. The user names the format, unless the file is as these programs write it.
+content of a value never shows that it is encoded. The user names the format, unless the file is as these programs
+write it.
 """
 
 import re
@@ -11,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.cli.transfer.entries import Members, has_text, read_members
+from kvcore.cli.transfer.entries import Members, has_base64, has_text, read_members
 from kvcore.cli.transfer.reader import Format, Record, Source
 from kvcore.errors import SettingsError
 
@@ -65,7 +66,10 @@ class FormatChooser:
                 raise SettingsError(f"entry {record.number}: {record.problem}")
         chosen = chain(iter(first), filter(None, map(self._choose_format, records)))
         del first  # the iterator lets go of the list at its end
-        yield from chosen
+        try:
+            yield from chosen
+        except SettingsError as error:
+            raise SettingsError(f"{error}. The import may have written the keys before this entry") from None
 
         if self._databases and self._wanted_database not in (None, *self._databases):
             raise SettingsError(f"no entry is from that database. The file has {self._list_databases()}")
@@ -102,7 +106,7 @@ class FormatChooser:
             return replace(record, format=named, problem=problem, is_unclear=False)
         resembled = _resembles(members)
         suspected = self._writer or resembled
-        if suspected and resembled != self._writer:
+        if suspected and (resembled != self._writer or not has_base64(members, suspected)):
             return replace(record, problem=_UNCLEAR[suspected], is_unclear=True)
         return replace(record, format=resembled)
 

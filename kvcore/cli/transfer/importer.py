@@ -212,7 +212,8 @@ class Importer:
         if self._has_failed_file():
             if progress is None:
                 raise SettingsError(
-                    f"{failed_path} contains entries that failed in an earlier import. Import it, or move or delete it"
+                    f"{failed_path} contains entries that failed in an earlier import. Import it and then delete it, or"
+                    " name another file with --failed"
                 )
             # The entries after the saved progress are read again, so remove their failures to avoid duplicates.
             os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))

@@ -392,3 +392,28 @@ def test_the_summary_names_the_format_that_was_decoded(node: MemoryNode, documen
 def test_a_slip_in_a_lifetime_gets_advice(node: MemoryNode, members: dict[str, Any], advice: str) -> None:
     """The reason shows the right form."""
     assert advice in run([{"key": "a", "value": 1} | members]).stderr
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        [CONSUL[0] | {"value": "test"}, {"key": "b", "flags": 0, "value": "hot tea"}],
+        ETCD | {"kvs": [ETCD_KEY | {"value": "test"}, ETCD_KEY | {"key": "Yg==", "value": "hot tea"}], "count": 2},
+        ETCD | {"kvs": [ETCD_KEY | {"key": "teas", "value": "test"}, ETCD_KEY | {"key": "b", "value": ""}], "count": 2},
+    ],
+    ids=["consul", "etcd", "keys of etcd"],
+)
+def test_a_decoded_dump_in_the_layout_of_its_program_writes_nothing(node, document):
+    refusal = kvctl("import", "-", stdin=json.dumps(document, indent="\t").encode())
+    assert refusal.exit_code == 1
+    assert "--format plain" in refusal.stderr
+    assert node.entries == {}
+
+
+def test_a_refusal_that_would_come_again_does_not_advise_to_resume(node, tmp_path):
+    entries = [{"db": number // 3000, "key": str(number), "value": 1} for number in range(3001)]
+    (tmp_path / "dump.json").write_text(json.dumps(entries))
+    refusal = kvctl("import", "dump.json")
+    assert "--database" in refusal.stderr
+    assert "--resume" not in refusal.stderr
+    assert "may have written the keys before this entry" in refusal.stderr
