@@ -56,13 +56,15 @@ test("renewals outlast the TTL, despite a failed one and a busy client", async (
   const proxy = await startProxy([pass, ...Array(64).fill(hang), lose]);
   const busy = new AbortController();
   const work = async (lock: Lock) => {
-    for (let count = 0; count < 64; count++) proxy.client.get("k", { signal: busy.signal }).catch(() => {});
+    // Transactions are never joined, and take the slots of writes, which a renewal would need.
+    const occupy = () => proxy.client.transaction([{ op: "delete", key: newKey() }], { signal: busy.signal });
+    for (let count = 0; count < 64; count++) occupy().catch(() => {});
     await sleep(9500); // longer than the TTL
     await client.transaction([lock.check()]);
     return lock;
   };
-  // The proxy assigns its faults in order, so all reads must arrive before the first renewal, at a sixth of the TTL.
-  // With the default TTL, the reads would time out before the lock is lost, and the client would no longer be busy.
+  // The proxy assigns its faults in order, so all 64 must arrive before the first renewal, at a sixth of the TTL.
+  // With the default TTL, they would time out before the lock is lost, and the client would no longer be busy.
   const lock = await proxy.client.lock(name, work, { ttlSeconds: 9 }).finally(() => busy.abort());
   expect([lock.lost.aborted, lock.remainingMs]).toEqual([false, 0]);
 });

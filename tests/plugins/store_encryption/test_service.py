@@ -4,8 +4,10 @@ import json
 import secrets
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from deploy.servers import Database, Service
@@ -17,6 +19,7 @@ from kvcore.client import Check, Client, Get, Increment, Put, Retries
 from kvcore.errors import UnavailableError, UnreadableValueError, ValueGoneError
 from kvcore.model import ZERO, Entry
 from kvcore.node.transactions.saved_results import _checksum, request_fingerprint
+from kvcore.plugin import WRITER_ROWS
 from kvcore_store_encryption.settings import parse_keys
 from tests.api.calls import make_client
 from tests.support.encrypted_nodes import new_key
@@ -126,6 +129,9 @@ def test_kvctl_names_its_own_option_if_a_deletion_cannot_keep_a_value(tmp_path):
     for key, keys in (("old", OLD), ("new", f"{NEW} {OLD}")):
         with running_node(settings | {KEYS: keys}) as node, Client(node.url) as client:
             client.put(key, 1)
+    # Without the rows of its writers, as 0.8.0 leaves a store, a node starts if it can read a sample.
+    with closing(apsw.Connection(settings["store.sqlite.path"])) as connection:
+        connection.execute("DELETE FROM kvcore_entries WHERE instr(key, ?) = 1", [WRITER_ROWS])
 
     with running_node(settings | {KEYS: NEW}) as node:
         assert kvctl("delete", "--prefix", "old", "--yes", "--url", node.url).stderr.endswith("add --no-undo\n")
