@@ -185,8 +185,8 @@ class _Update(msgspec.Struct, frozen=True):
             return self.default
 
         data = encode_value(self.default, is_read_back=True)
-        is_plain_json = find_difference(self.default, decode_value(data, Any)) is None
-        if is_plain_json:  # it stands for a stored value, as in `type=Cart, default={}`
+        survives_json = find_difference(self.default, decode_value(data, Any)) is None
+        if survives_json:  # it stands for a stored value, as in `type=Cart, default={}`
             return self._decode(data, "default")
         return self._read_back(data, self.default, "default")
 
