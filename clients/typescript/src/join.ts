@@ -6,7 +6,8 @@
  * - Only a first attempt is joined. The calls of a batch then have nearly the same deadline, and a call that makes a
  *   batch fail cannot do so again.
  * - A call that a batch refuses, or cannot answer exactly, is sent again alone. That does not count as an attempt.
- * - Only calls of one kind share a batch, so a read never waits for a write, or an accepted write for the store.
+ * - Only calls of one kind share a batch, so a read never waits for a write, or an accepted write for a stored one.
+ *   Only the node knows which keys miss its cache or have a history, and their batch waits for the store.
  * - A request goes on while any of its callers waits. So an aborted write could still be applied, after a later write
  *   of its key. Therefore writes share a batch only if they have the same signal, which then ends the whole request. A
  *   write that expects a version is exempt, because it fails after a later write.
@@ -48,15 +49,18 @@ interface Member {
 const MIN_CALLS = 8;
 /** A smaller batch would spend more time on its `fetch` than on its calls. */
 const MIN_SPLIT_CALLS = 32;
-// These are the limits of a request that a node does not treat as heavy.
+// A node treats a request with over 250 operations or 256 KiB as heavy, and lets it wait behind imports. The limit of
+// bytes leaves room for the last value, and for text whose characters take three bytes each.
 const MAX_OPERATIONS = 250;
-const MAX_BYTES = 256 << 10;
+const MAX_BYTES = 64 << 10;
 /** A larger value costs more in the JSON of a batch than a request of its own does. */
 const MAX_VALUE_BYTES = 16 << 10;
 /** A group that waits for a connection takes further calls for this long. They lose that much of their deadline. */
 const MAX_OPEN_MS = 50;
 /** A node sends `Retry-After` only for a whole request, and never less than this. */
 const RETRY_AFTER_MS = 1000;
+/** After a proxy has refused a batch, calls go alone for this long, and save the round trip of the refusal. */
+const ALONE_MS = 60_000;
 const ALONE = Symbol("alone");
 
 const signalIds = new WeakMap<AbortSignal, number>();
@@ -79,13 +83,18 @@ export class Joiner {
     const [transport, { signal }] = [this.#transport, attempts];
     signal?.throwIfAborted();
     const isRead = join.op === "get";
+    const slots = transport.chooseSlots(attempts, isRead);
     const bytes = isRead ? transport.readBytes : (call.body?.length ?? 0);
-    if (!isRead) buildHeaders(call.headers ?? {}); // throws the TypeError that the call would meet alone
     this.#calls++;
     try {
-      attempts.window.recordAttempt();
-      const group = bytes > MAX_VALUE_BYTES ? undefined : this.#findGroup(join, attempts);
-      const joined = group ? await group.add(call, join, bytes, signal) : ALONE;
+      if (this.#calls < MIN_CALLS) await undefined; // the calls that start together are counted now
+      let joined: unknown = ALONE;
+      if (this.#calls >= MIN_CALLS && bytes <= MAX_VALUE_BYTES) {
+        signal?.throwIfAborted();
+        if (!isRead) buildHeaders(call.headers ?? {}); // throws the TypeError that the call would meet alone
+        attempts.window.recordAttempt();
+        joined = await this.#findGroup(join, signal, slots).add(call, join, bytes, signal);
+      }
       const result = joined === ALONE ? await transport.attempt(call, attempts, isRead) : (joined as T);
       if (isRead && result instanceof Value) transport.readBytes += (result.bytes.length - transport.readBytes) / 16;
       return result;
@@ -94,14 +103,14 @@ export class Joiner {
     }
   }
 
-  #findGroup(join: Join, { signal, slots }: Attempts): Group {
+  #findGroup(join: Join, signal: AbortSignal | undefined, slots: Semaphore): Group {
     const kind = `${join.op === "get"} ${join.fromStore} ${join.needsStore} ${join.ack} ${getSignalId(join, signal)}`;
     const open = this.#open.get(kind);
-    // With two batches in progress, the node works on one while this process handles the other.
+    // Calls of one kind form two batches, so that the node works on one while this process handles the other.
     const maxCalls = Math.min(Math.max(this.#calls / 2, MIN_SPLIT_CALLS), MAX_OPERATIONS);
     if (open?.accepts(join, maxCalls)) return open;
 
-    const group = new Group(this.#transport, slots!, () => {
+    const group = new Group(this.#transport, slots, () => {
       if (this.#open.get(kind) === group) this.#open.delete(kind);
     });
     this.#open.set(kind, group);
@@ -111,7 +120,6 @@ export class Joiner {
 
   async #start(group: Group): Promise<void> {
     await undefined; // the calls that start together are in the group now
-    if (this.#calls < MIN_CALLS) return group.dissolve();
     await this.#waitForCalls?.();
     await group.send();
   }
@@ -169,7 +177,7 @@ class Group {
   }
 
   /** Let each call go alone. */
-  dissolve(): void {
+  #dissolve(): void {
     this.#close();
     for (const member of this.#members) member.resolve(ALONE);
   }
@@ -196,8 +204,12 @@ class Group {
     try {
       results = await this.#transport.send(buildBatchCall(members.map(({ join }) => join)), signal, remainingMs);
     } catch (error) {
-      if (isRefusal(error)) return this.dissolve();
-      throw error;
+      const isFromProxy = error instanceof KvcoreError && error.type === undefined;
+      // NGINX repeats a GET on the next node, but not the POST of a batch.
+      const isLostRead = isFromProxy && members[0]!.join.op === "get" && [502, 504].includes(error.status!);
+      if (!isRefusal(error) && !isLostRead) throw error;
+      if (isFromProxy && !isLostRead) this.#transport.aloneUntil = performance.now() + ALONE_MS;
+      return this.#dissolve();
     }
 
     for (const [index, result] of results.entries()) {

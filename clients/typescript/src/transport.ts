@@ -63,14 +63,13 @@ const TLS_HINTS: [RegExp, string][] = [
   [/^ERR_SSL_.*_ALERT_(CERTIFICATE_|BAD_CERTIFICATE|UNKNOWN_CA)/, "pass a `dispatcher` with a client certificate that the node accepts"],
 ];
 
-/** Only Node.js needs it. It is taken now, because a test may install fake timers, which would hold each batch back. */
-const { setImmediate } = globalThis as unknown as { setImmediate(callback: () => void): void };
-
 /** Sends requests to one URL. */
 export class Transport {
   readonly retries: Retries;
   /** A moving average of the sizes of the values that were read. It stands in for the size of the next. */
   readBytes = 0;
+  /** Until this time of `performance.now()`, calls go alone, because a proxy has refused a batch. */
+  aloneUntil = 0;
   readonly #url: string;
   readonly #headers: Record<string, string>;
   readonly #fetch: ClientOptions["fetch"];
@@ -117,10 +116,8 @@ export class Transport {
     let failure: KvcoreError | undefined;
     for (;;) {
       try {
-        if (!call.join || failure || isNextJs()) return await this.attempt(call, attempts, effect === "read");
-        const { joiner, reads, writes } = this.getSlots();
-        attempts.slots = effect === "read" ? reads : writes;
-        return await joiner.attempt(call, call.join, attempts);
+        if (!call.join || failure || !this.#mayJoin()) return await this.attempt(call, attempts, effect === "read");
+        return await this.getSlots().joiner.attempt(call, call.join, attempts);
       } catch (error) {
         signal?.throwIfAborted();
         if (!(error instanceof KvcoreError)) throw error;
@@ -131,15 +128,23 @@ export class Transport {
     }
   }
 
+  /** A program's own `fetch` may depend on its caller, for example to add the token of the current user. */
+  #mayJoin(): boolean {
+    return !this.#fetch && !isNextJs() && performance.now() >= this.aloneUntil;
+  }
+
   /** Send a call once, as soon as a slot is free. */
   async attempt<T>(call: Call<T>, attempts: Attempts, isRead: boolean): Promise<T> {
     const send = () => {
       attempts.window.recordAttempt();
       return this.send(call, attempts.signal, attempts.remainingMs);
     };
-    if (call.isUrgent) return send();
-    attempts.slots ??= isRead ? this.getSlots().reads : this.getSlots().writes;
-    return this.withSlot(attempts.slots, attempts, send);
+    return call.isUrgent ? send() : this.withSlot(this.chooseSlots(attempts, isRead), attempts, send);
+  }
+
+  /** Return the slots for a request. Its retries keep those of its first attempt. */
+  chooseSlots(attempts: Attempts, isRead: boolean): Semaphore {
+    return (attempts.slots ??= isRead ? this.getSlots().reads : this.getSlots().writes);
   }
 
   /** Run `send` as soon as a slot is free. */
@@ -282,9 +287,12 @@ function isNextJs(): boolean {
   return Symbol.for("next-patch") in globalThis;
 }
 
-/** Resolve when Node.js has handled the events that are due, such as other requests that a server has received. */
+/**
+ * Resolve when Node.js has handled the events that are due, such as other requests that a server has received. It uses
+ * no `setImmediate`, because a program's tests may have faked that, which would hold each batch back.
+ */
 function waitForEvents(): Promise<void> {
-  return new Promise((resolve) => setImmediate(resolve));
+  return (globalThis as any).process.getBuiltinModule("node:timers/promises").scheduler.yield();
 }
 
 /** Other runtimes imitate `process`, but have their own user agent. */

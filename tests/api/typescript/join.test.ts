@@ -1,4 +1,6 @@
 // The node has a token that covers only the keys of `newKey`.
+import { AsyncLocalStorage } from "node:async_hooks";
+import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
 import { once } from "node:events";
 import { Client, type ClientOptions, KvcoreError, Value } from "kvcore";
@@ -223,6 +225,29 @@ test.each([403, 404, 405, 413])("calls go alone if a proxy responds to a batch w
   const key = newKey();
   await Promise.all(range(8).map(() => proxy.client.increment(key, 1, { idempotencyKey: false })));
   expect((await direct.get(key))?.json()).toBe(8);
+
+  await Promise.all(range(8).map(() => proxy.client.get(newKey())));
+  expect(listPaths(proxy).filter((path) => path === "/batch")).toHaveLength(1);
+});
+
+test("reads go alone if a proxy has lost the node of their batch, because it would repeat a GET", async () => {
+  const proxy = await connect([respond(502)], { retries: { tries: 1 } });
+  expect(await Promise.all(range(8).map(() => proxy.client.get(newKey())))).toEqual(Array(8).fill(undefined));
+});
+
+test.each(["x", "茶"])("no batch of %s is so large that a node treats it as heavy", async (letter) => {
+  const proxy = await connect();
+  await Promise.all(range(64).map(() => proxy.client.put(newKey(), letter.repeat(15_000))));
+  expect(listPaths(proxy)).toContain("/batch");
+  expect(Math.max(...proxy.requests.map(({ headers }) => Number(headers["content-length"])))).toBeLessThan(256 << 10);
+});
+
+test("timers that are faked before the import hold no batch back", () => {
+  const program = `globalThis.setImmediate = () => {};
+    const client = new (require("kvcore").Client)("${url}", { token: "${token}" });
+    Promise.all(Array.from({ length: 8 }, () => client.get("${newKey()}"))).then(({ length }) => console.log(length + ""));
+    globalThis.fetch = async () => Response.json({ data: [{ status: 404, problem: { type: "/problems/key-not-found" } }] });`;
+  expect(execFileSync("node", ["--input-type=commonjs", "-e", program], { encoding: "utf8" })).toBe("8\n");
 });
 
 test("a lost batch is not repeated for calls that could count twice", async () => {
@@ -257,22 +282,37 @@ test("in Node.js, calls of different events share a batch, also with fake timers
   expect(fetch).toHaveBeenCalledOnce();
 });
 
-test("with another fetch, only the calls that start together share a batch", async () => {
-  const proxy = await connect([], { fetch: (...parts) => fetch(...parts) });
+test("outside Node.js, only the calls that start together share a batch", async () => {
+  vi.stubGlobal("navigator", { userAgent: "Cloudflare-Workers" });
+  onTestFinished(() => void vi.unstubAllGlobals());
+  const proxy = await connect();
   const readAll = () => Promise.all(range(8).map(() => proxy.client.get(newKey())));
   await Promise.all(range(3).map(() => new Promise((resolve) => setImmediate(() => resolve(readAll())))));
   expect(listPaths(proxy)).toEqual(Array(3).fill("/batch"));
 });
 
-test("with another fetch, the retries of a batch keep the limit of concurrent requests", async () => {
+test("another fetch runs in the context of each caller, so nobody borrows a token", async () => {
+  const tokens = new AsyncLocalStorage<string>();
+  const addToken = (target: string | URL | Request, init?: RequestInit) =>
+    fetch(target, { ...init, headers: { ...init?.headers, Authorization: `Bearer ${tokens.getStore()}` } });
+  const client = new Client(url, { fetch: addToken });
+  const read = () => client.get(newKey()).catch((error) => error.status);
+  const results = await Promise.all(range(8).map((number) => tokens.run(number ? "wrong" : token, read)));
+  expect(results).toEqual([undefined, ...Array(7).fill(401)]);
+});
+
+test("outside Node.js, the retries of a batch keep the limit of concurrent requests", async () => {
   let [active, peak] = [0, 0];
   const fail = async () => {
     peak = Math.max(peak, ++active);
     await new Promise((resolve) => setTimeout(resolve, 20));
     active--;
-    return new Response("", { status: 502 });
+    return new Response("", { status: 503 });
   };
-  const client = new Client(url, { fetch: fail, retries: { tries: 2, initialDelayMs: 5 } });
+  vi.stubGlobal("navigator", { userAgent: "Cloudflare-Workers" });
+  vi.stubGlobal("fetch", fail);
+  onTestFinished(() => void vi.unstubAllGlobals());
+  const client = new Client(url, { retries: { tries: 2, initialDelayMs: 5 } });
   await Promise.allSettled(range(200).map((number) => client.get(`k${number}`)));
   expect(peak).toBe(64);
 });
