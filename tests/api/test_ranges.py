@@ -42,7 +42,8 @@ def test_one_valid_range_selects_a_part(client: httpx.Client, url: str) -> None:
     assert {text: read(client, url, {"Range": text}) for text in PARTS} == PARTS
     whole, part = client.get(url), client.get(url, headers={"Range": "bytes=1-"})
     assert whole.headers["accept-ranges"] == "bytes"
-    for name in whole.headers.keys() - {"content-length", "date", "x-request-id"}:
+    assert (whole.headers["value-size"], part.headers.get("value-size")) == ("10", None)  # a part has Content-Range
+    for name in whole.headers.keys() - {"content-length", "value-size", "date", "x-request-id"}:
         assert part.headers[name] == whole.headers[name]
     head = client.head(url, headers={"Range": "bytes=1-"})
     assert head.status_code == 200

@@ -47,7 +47,8 @@ def value_response(
     data: bytes = b'"v"', version: str = VERSION, media_type: str = "application/json"
 ) -> httpx.Response:
     """Return the response to a read."""
-    return httpx.Response(200, headers={"etag": f'"{version}"', "content-type": media_type}, content=data)
+    headers = {"etag": f'"{version}"', "content-type": media_type, "value-size": str(len(data))}
+    return httpx.Response(200, headers=headers, content=data)
 
 
 def write_response(version: str = VERSION, *, status: int = 200) -> httpx.Response:

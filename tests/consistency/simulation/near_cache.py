@@ -103,9 +103,8 @@ class _Transport:
 
     def _respond(self, body: Any, status: int = 200, **headers: str) -> ReceivedResponse:
         names = {name.replace("_", "-"): text for name, text in headers.items()}
-        return ReceivedResponse(
-            status, names, body if type(body) is bytes else msgspec.json.encode(body), self._endpoint
-        )
+        data = body if type(body) is bytes else msgspec.json.encode(body)
+        return ReceivedResponse(status, names | {"content-length": str(len(data))}, data, self._endpoint)
 
     async def _handle(self, node: Any, call: Call[object], path: str, query: dict[str, str]) -> ReceivedResponse:
         ack: Any = query.get("ack", "accepted")

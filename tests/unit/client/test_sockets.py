@@ -232,14 +232,15 @@ def test_a_request_has_its_headers_and_a_response_can_be_compressed(connect: Con
     [
         (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n2\r\nbc\r\n0\r\n\r\n", True),
         (b"Connection: close\r\nContent-Length: 3\r\n\r\nabc", True),
-        (b"Connection: close\r\n\r\nabc", True),
+        (b"Connection: close\r\nValue-Size: 3\r\n\r\nabc", True),
+        (b"Connection: close\r\n\r\nabc", False),  # nothing tells it from the start of a longer value
         (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n", False),
         (b"Content-Length: 3\r\n\r\nab", False),
         (b"Content-Ty", False),
         (b"", False),
         (b"Content-Encoding: gzip\r\nContent-Length: 3\r\n\r\nabc", False),
-        (b"Content-Encoding: gzip\r\nConnection: close\r\n\r\n" + gzip.compress(b"abc", mtime=0), True),
-        (b"Content-Encoding: gzip\r\nConnection: close\r\n\r\n" + gzip.compress(b"abc", mtime=0)[:13], False),
+        (b"Content-Encoding: gzip\r\nValue-Size: 3\r\n\r\n" + gzip.compress(b"abc", mtime=0), True),
+        (b"Content-Encoding: gzip\r\nValue-Size: 3\r\n\r\n" + gzip.compress(b"abc", mtime=0)[:13], False),
     ],
 )
 def test_a_value_is_complete_or_an_error(connect: Connect, serve: Serve, rest: bytes, is_complete: bool) -> None:
