@@ -11,8 +11,9 @@
 Errors are those of `kvcore.errors`.
 """
 
-from kvcore.client._admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
-from kvcore.client._batch_operations import (
+import sys
+
+from kvcore.client._calls.batch_operations import (
     Check,
     Delete,
     Expire,
@@ -24,13 +25,16 @@ from kvcore.client._batch_operations import (
     Result,
     Written,
 )
-from kvcore.client._clients import AsyncClient, Client
-from kvcore.client._locks import AsyncLock, Lock
-from kvcore.client._memoize import Memoized
-from kvcore.client._mirrors import AsyncMirror, Mirror
+from kvcore.client._calls.retry import Retries
+from kvcore.client._clients.async_client import AsyncClient
+from kvcore.client._clients.sync_client import Client
+from kvcore.client._endpoint.certificates import TlsContext
+from kvcore.client._locks.lock import AsyncLock, Lock
+from kvcore.client._memoize.decorator import Memoized
+from kvcore.client._mirrors.mirror import AsyncMirror, Mirror
 from kvcore.client._near_cache import NearCacheStats
-from kvcore.client._retry import Retries
-from kvcore.client._tls import TlsContext
+from kvcore.client._operations.admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
+from kvcore.client._values.stored_names import STORED_MODULE_NAMES
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import (
     Backend,
@@ -125,3 +129,6 @@ __all__ = (
     "Value",
     "Written",
 )
+
+# `pickle` finds the module of a stored object here.
+sys.modules.update({stored: sys.modules[name] for name, stored in STORED_MODULE_NAMES.items()})

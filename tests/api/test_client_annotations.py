@@ -15,19 +15,21 @@ from typing import Any, Self
 import pytest
 
 from deploy.servers.nodes import NodeProcess
-from kvcore.client import Client, _memo_results
+from kvcore.client import Client
+from kvcore.client._memoize import results as memo_results
 
 APPLICATION = """
 import asyncio, functools, sys, xml
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
-from kvcore.client import AsyncClient, Client, _memoize
+from kvcore.client import AsyncClient, Client
+from kvcore.client._memoize import decorator
 
 if TYPE_CHECKING:
     import xml.dom
     from sqlite3 import Connection
 
-_memoize.FALLBACK_WAIT_S = 10  # a busy machine must not count as an outage
+decorator.FALLBACK_WAIT_S = 10  # a busy machine must not count as an outage
 client = Client()
 async_client = AsyncClient()
 
@@ -103,7 +105,7 @@ class User:
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, a slow response of the node must not count as an outage."""
-    monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+    monkeypatch.setattr("kvcore.client._memoize.decorator.FALLBACK_WAIT_S", 10)
 
 
 def test_unquoted_annotations_work_as_with_the_future_import(embedded: NodeProcess, tmp_path: Path) -> None:
@@ -156,9 +158,9 @@ def test_the_remedy_for_self_works(
 
 def test_a_hit_of_plain_json_is_not_searched_for_models(monkeypatch: pytest.MonkeyPatch) -> None:
     """That search would make a hit many times slower."""
-    data = _memo_results.encode_result([{"id": 1}], _memo_results.UNRESOLVED)
-    monkeypatch.setattr(_memo_results, "walk", pytest.fail)
-    assert _memo_results.decode_result(data, _memo_results.UNRESOLVED) == [{"id": 1}]
+    data = memo_results.encode_result([{"id": 1}], memo_results.UNRESOLVED)
+    monkeypatch.setattr(memo_results, "walk", pytest.fail)
+    assert memo_results.decode_result(data, memo_results.UNRESOLVED) == [{"id": 1}]
 
 
 def test_a_hit_keeps_its_type_if_the_return_type_is_unknown(embedded: NodeProcess, key: str) -> None:

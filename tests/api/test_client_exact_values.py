@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field, create_model
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import Client
-from kvcore.client._memo_keys import digest
+from kvcore.client._memoize.keys import digest
 from kvcore.errors import RequestError
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")]
@@ -140,7 +140,7 @@ def has_generated_class(sample: Sample) -> bool:
 def client(embedded: NodeProcess) -> Iterator[Client]:
     """Provide a client of the node. On a busy machine, a slow response must not count as an outage."""
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+        monkeypatch.setattr("kvcore.client._memoize.decorator.FALLBACK_WAIT_S", 10)
         with Client(embedded.url) as client:
             yield client
 

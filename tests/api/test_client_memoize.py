@@ -27,7 +27,7 @@ from starlette.datastructures import QueryParams
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient, Client
-from kvcore.client._retry import Wait
+from kvcore.client._calls.retry import Wait
 from kvcore.errors import UnavailableError
 from tests.support.fake_node import FakeNode, FakeTransport, problem, value_response
 
@@ -74,7 +74,7 @@ class Basket(BaseModel):
 def patience(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     """On a busy machine, a slow response of a real node must not count as an outage."""
     if "embedded" in request.fixturenames:
-        monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+        monkeypatch.setattr("kvcore.client._memoize.decorator.FALLBACK_WAIT_S", 10)
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def waiters(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
         semaphore.release()
         return Wait(*arguments)
 
-    monkeypatch.setattr("kvcore.client._memoize.Wait", wait)
+    monkeypatch.setattr("kvcore.client._memoize.decorator.Wait", wait)
     return semaphore
 
 

@@ -89,7 +89,7 @@ def follow(refusal: str, before: str = "", **names: object) -> Any:
 def client(embedded: NodeProcess) -> Iterator[Client]:
     """Provide a client of the node. On a busy machine, a slow response must not count as an outage."""
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+        monkeypatch.setattr("kvcore.client._memoize.decorator.FALLBACK_WAIT_S", 10)
         with Client(embedded.url) as client:
             yield client
 

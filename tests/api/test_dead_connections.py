@@ -21,7 +21,8 @@ import pytest
 import trustme
 
 from deploy.servers.ports import free_port
-from kvcore.client import AsyncClient, Client, Retries, _aiohttp, _sockets
+from kvcore.client import AsyncClient, Client, Retries
+from kvcore.client._transport import with_aiohttp, with_sockets
 from kvcore.errors import LockTimeoutError
 from tests.support.fake_node import VERSION, problem_document
 from tests.support.typescript import ENVIRONMENT, install_client, run
@@ -302,7 +303,7 @@ def test_a_new_client_needs_one_attempt_if_the_first_address_is_silent(site):
 
 @only_python
 def test_a_connection_that_was_idle_for_long_is_not_used(site, monkeypatch):
-    for module in (_sockets, _aiohttp):
+    for module in (with_sockets, with_aiohttp):
         monkeypatch.setattr(module, "MAX_IDLE_S", 0.05)
     (machine,) = site.start(1)
     read = site.connect(tries=1)

@@ -116,7 +116,7 @@ def test_other_data_is_not_named_as_a_holder(open_lock, other, key, value, ttl_s
 def test_threads_put_keys_while_the_lock_is_renewed(other, key):
     """All keys end up with the same expiry."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(4) as pool:
-        patch.setattr("kvcore.client._lock_state._RENEW_AFTER", 0.0002)
+        patch.setattr("kvcore.client._locks.state._RENEW_AFTER", 0.0002)
         with other.lock(key, keys={f"{key}/first": 0}) as lock:
             list(pool.map(lambda number: lock.put(f"{key}/{number % 10}", number), range(30)))
             values = other.snapshot(key)
@@ -368,7 +368,7 @@ def test_kvctl_exits_with_5_after_a_loss(embedded: NodeProcess, other: Client, k
         return value
 
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
-        patch.setattr("kvcore.client._lock_state._RENEW_AFTER", 0.005)  # a short TTL would fail on a busy machine
+        patch.setattr("kvcore.client._locks.state._RENEW_AFTER", 0.005)  # a short TTL would fail on a busy machine
         taken = pool.submit(take_lock)
         result = kvctl("lock", key, "--url", embedded.url, "--kill-after=0.5", "--", "sh", "-c", script, LOG=str(log))
 

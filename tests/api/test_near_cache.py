@@ -16,7 +16,8 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
-from kvcore.client import AsyncClient, Client, NearCacheStats, _near_cache
+from kvcore.client import AsyncClient, Client, NearCacheStats
+from kvcore.client._near_cache import requests
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import (
@@ -158,7 +159,7 @@ def test_it_stays_within_its_size(node: Endpoint, other: Client, key: str) -> No
 
 def test_threads_share_a_request(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes the first reads of a new client."""
-    monkeypatch.setattr(_near_cache, "_FIRST_POLL_WAIT_S", 30)  # for a busy machine
+    monkeypatch.setattr(requests, "_FIRST_POLL_WAIT_S", 30)  # for a busy machine
     paths = []
 
     def record(request: httpx.Request, forward: Forward) -> httpx.Response:
@@ -214,7 +215,7 @@ async def test_a_loop_of_hits_lets_other_tasks_run(embedded: NodeProcess, key: s
 
 def test_event_loops_take_turns(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each new loop follows the feed, and sees what happened in between."""
-    monkeypatch.setattr("kvcore.client._near_memory.FRESH_S", 600)  # so that only a follower can drop the entry
+    monkeypatch.setattr("kvcore.client._near_cache.memory.FRESH_S", 600)  # so that only a follower can drop the entry
     near = AsyncClient(embedded.url, cache_prefixes=[key])
 
     async def wait_for(expected: int) -> None:
@@ -274,7 +275,7 @@ def test_a_forked_process_follows_the_feed_itself(near: Client, other: Client, k
 def test_a_machine_that_has_slept_asks_the_node(near: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The monotonic clock does not count that time."""
     wait_for_hit(near, key, None)
-    monkeypatch.setattr("kvcore.client._near_memory.time", type("Later", (), {"time": lambda: time.time() + 5}))
+    monkeypatch.setattr("kvcore.client._near_cache.memory.time", type("Later", (), {"time": lambda: time.time() + 5}))
     assert not near.near_cache_stats().is_following
 
 
@@ -286,7 +287,7 @@ def test_the_follower_ends(embedded: NodeProcess, key: str, monkeypatch: pytest.
         wait_for_hit(near, key, None)
         assert count_followers() == 1
         with monkeypatch.context() as patch:
-            patch.setattr(_near_cache, "MAX_AGE_S", 0)
+            patch.setattr(requests, "MAX_AGE_S", 0)
             wait_until(lambda: not count_followers(), timeout_s=20, what="the follower ends")
         assert near.near_cache_stats().keys == 0
         wait_for_hit(near, key, None)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.cli import _options
 from kvcore.client import AsyncClient, Client
-from kvcore.client._sockets import SocketTransport
+from kvcore.client._transport.with_sockets import SocketTransport
 from kvcore.errors import ConditionFailedError, ForbiddenError, HistoryFullError, NotInHistoryError, UnavailableError
 from kvcore.http.problems import problem_response
 from tests.support.kvctl import kvctl

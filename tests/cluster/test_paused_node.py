@@ -17,8 +17,8 @@ from deploy.servers import ServerProcess
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client, Retries, TlsContext
-from kvcore.client._endpoint import Endpoint
-from kvcore.client._sockets import SocketTransport
+from kvcore.client._endpoint.endpoint import Endpoint
+from kvcore.client._transport.with_sockets import SocketTransport
 from kvcore.errors import UnavailableError
 from tests.deploy.proxy import running_proxy
 from tests.support.certificates import Authority, node_settings

@@ -1,11 +1,15 @@
 """Samples of what releases exchange. Add samples, and do not change them: see docs/extend/releases.md."""
 
+import pickle
+
 import msgspec
 import pytest
 
+from kvcore import client
 from kvcore.backends.changelog import HighWatermarks
 from kvcore.backends.identity import StoreIdentity, derive_store_id
 from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write
+from kvcore.client._memoize.keys import digest
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
 from kvcore.node.auth.token_row import TokenRecord, decode_row
@@ -88,6 +92,21 @@ def test_cursors_stay_valid() -> None:
     position = Position((1, 0, 255), _checksum(HighWatermarks(epoch=7, numbers=(1,)), [5, 6]), (2, 3))
     assert str(position) == "e3765e6c.1.0.ff-2-3"
     assert Position.parse("e3765e6c.1.0.ff-2-3") == position
+
+
+def test_the_classes_of_the_client_keep_their_stored_names():
+    """These digests and this pickle are from 0.8.0. Add no class to the list, because that would change its digest."""
+    names = "Check Delete EntryToRestore Expire Get Increment Merge NearCacheStats Put RestoreOutcome Retries Written"
+    assert digest([getattr(client, name) for name in names.split()]) == "907701f1b1f26624fce49dfa4e946a25"
+    arguments = [client.Put("a", 1), client.Retries(tries=2), {"a": [1, 2.5, None]}]
+    assert digest(arguments) == "3fdbb1bce3ce8a96a70841d7ad966f6b"
+
+    stored = (
+        b"(lp0\nckvcore.client._batch_operations\nGet\np1\nackvcore.client._retry\nRetries\np2\n"
+        b"ackvcore.client._admin\nRestoreOutcome\np3\nackvcore.client._near_cache\nNearCacheStats\np4\na."
+    )
+    classes = pickle.loads(stored)  # noqa: S301 - the test's own data
+    assert classes == [client.Get, client.Retries, client.RestoreOutcome, client.NearCacheStats]
 
 
 def test_a_store_keeps_its_identity() -> None:

@@ -10,11 +10,11 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client._aiohttp import AiohttpTransport
-from kvcore.client._endpoint import Endpoint
-from kvcore.client._responses import ReceivedResponse
-from kvcore.client._retry import Call
-from kvcore.client._sockets import SocketTransport
+from kvcore.client._calls.responses import ReceivedResponse
+from kvcore.client._calls.retry import Call
+from kvcore.client._endpoint.endpoint import Endpoint
+from kvcore.client._transport.with_aiohttp import AiohttpTransport
+from kvcore.client._transport.with_sockets import SocketTransport
 from kvcore.wire.idempotency import is_short_lived
 
 VERSION = "0198f3a7c2d10000a1b2c3d4"

@@ -1,5 +1,5 @@
 /**
- * The transactions that write the key of a lock together with the keys that the lock carries. `_lock_keys.py` of the
+ * The transactions that write the key of a lock together with the keys that the lock carries. `carried_keys.py` of the
  * Python client explains why each one expects the versions from the last one.
  */
 

@@ -1,5 +1,5 @@
 /**
- * Leaving dead connections and addresses behind, in Node.js. `_failures.py` of the Python client has the reasons.
+ * Leaving dead connections and addresses behind, in Node.js. `failures.py` of the Python client has the reasons.
  *
  * `fetch` can neither drop its connections nor choose an address. With HTTP/2, which it uses over TLS, even a timeout
  * does not end a dead connection. But its dispatcher, an `Agent` of undici, keeps a pool for each text that names an

@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._snapshot import Moment
+from kvcore.client._feed.snapshot import Moment
 from kvcore.wire.decoding import json_decoder
 
 _SCHEMA: Final = "CREATE TABLE IF NOT EXISTS changes (key TEXT PRIMARY KEY, line BLOB, is_unreadable INTEGER NOT NULL)"

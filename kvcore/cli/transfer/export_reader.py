@@ -1,4 +1,4 @@
-"""Reading the keys of an export as a snapshot. `kvcore.client._snapshot` explains why the result shows one moment.
+"""Reading the keys of an export as a snapshot. `kvcore.client._feed.snapshot` explains why the result shows one moment.
 
 The listed keys go into a file, the *listing*. Meanwhile the reader follows the change feed, so that its cursor does not
 expire, and collects the keys that change. At the end, these keys replace their lines in the listing.
@@ -17,7 +17,7 @@ from kvcore.cli.transfer.changed_keys import ChangedKey, ChangedKeys
 from kvcore.cli.transfer.entries import encode_line
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.client import Change, ChangePage, Client, ListedKey, Page, Value
-from kvcore.client._snapshot import Moment
+from kvcore.client._feed.snapshot import Moment
 from kvcore.errors import CursorExpiredError, KeyTooLongError, UnavailableError, UnreadableValueError
 
 _PAGE_KEYS: Final = 1000

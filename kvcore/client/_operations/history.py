@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
-from kvcore.client._arguments import build_query, to_int, to_key, to_str
-from kvcore.client._batch_operations import Get, Put, Written, encode_json
+from kvcore.client._calls.batch_operations import Get, Put, Written, encode_json
+from kvcore.client._calls.responses import json_parser, naming_key
+from kvcore.client._calls.retry import Call, Steps
 from kvcore.client._operations.one_key import OneKeyOperations, parse_value
 from kvcore.client._operations.writes import build_write, parse_written, resolve_idempotency_key
-from kvcore.client._responses import json_parser, naming_key
-from kvcore.client._retry import Call, Steps
+from kvcore.client._values.arguments import build_query, to_int, to_key, to_str
 from kvcore.errors import RequestError
 from kvcore.model import JSON, is_version
 from kvcore.wire.history import Deletion, DeletionPage, KeyHistory, SkippedKey, UndoCounts, UndoPage

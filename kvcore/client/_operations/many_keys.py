@@ -9,8 +9,7 @@ from typing import Any, Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvcore.client._arguments import build_query, to_int, to_key, to_str
-from kvcore.client._batch_operations import (
+from kvcore.client._calls.batch_operations import (
     Check,
     Delete,
     Get,
@@ -22,15 +21,16 @@ from kvcore.client._batch_operations import (
     encode_operation,
     parse_results,
 )
-from kvcore.client._batches import BatchSender
-from kvcore.client._decoding import decode_or_default
+from kvcore.client._calls.pages import parse_key_page
+from kvcore.client._calls.responses import ReceivedResponse, json_parser
+from kvcore.client._calls.retry import Call, Steps
+from kvcore.client._feed.snapshot import ApplyPage, Moment, catch_up
+from kvcore.client._feed.watch import build_changes_call
+from kvcore.client._operations.batches import BatchSender
 from kvcore.client._operations.one_key import MAX_WAIT_S, OneKeyOperations
 from kvcore.client._operations.writes import build_write, resolve_idempotency_key
-from kvcore.client._pages import parse_key_page
-from kvcore.client._responses import ReceivedResponse, json_parser
-from kvcore.client._retry import Call, Steps
-from kvcore.client._snapshot import ApplyPage, Moment, catch_up
-from kvcore.client._watch import build_changes_call
+from kvcore.client._values.arguments import build_query, to_int, to_key, to_str
+from kvcore.client._values.decoding import decode_or_default
 from kvcore.errors import HistoryFullError, KvcoreError, ValueGoneError, copy_error, unwrap
 from kvcore.model import Ack
 from kvcore.wire.changes import NOW, ChangePage

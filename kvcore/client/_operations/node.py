@@ -1,6 +1,6 @@
 """What a node says about itself and its caller."""
 
-from kvcore.client._responses import (
+from kvcore.client._calls.responses import (
     ReceivedResponse,
     get_media_type,
     has_problem,
@@ -9,7 +9,7 @@ from kvcore.client._responses import (
     raise_for_status,
     unexpected_response_error,
 )
-from kvcore.client._retry import Call, Retrier, Steps
+from kvcore.client._calls.retry import Call, Retrier, Steps
 from kvcore.model import JSON
 from kvcore.wire.caller import Caller
 from kvcore.wire.health import CacheStats, Health, Ready

@@ -6,19 +6,7 @@ from typing import Any, Final, overload
 
 from msgspec.structs import replace
 
-from kvcore.client._arguments import (
-    build_headers,
-    build_query,
-    encode_body,
-    percent_encode,
-    to_expiry,
-    to_float,
-    to_key,
-    to_optional_str,
-    to_str,
-    to_whole_seconds,
-)
-from kvcore.client._batch_operations import (
+from kvcore.client._calls.batch_operations import (
     Delete,
     Expire,
     Get,
@@ -32,8 +20,7 @@ from kvcore.client._batch_operations import (
     needs_single_read,
     value_gone_error,
 )
-from kvcore.client._operations.writes import build_write, parse_written, resolve_idempotency_key
-from kvcore.client._responses import (
+from kvcore.client._calls.responses import (
     ReceivedResponse,
     check_value_size,
     get_media_type,
@@ -46,8 +33,21 @@ from kvcore.client._responses import (
     raise_for_status,
     unexpected_response_error,
 )
-from kvcore.client._retry import Call, Join, Retrier, Steps
-from kvcore.client._tracker import Tracker
+from kvcore.client._calls.retry import Call, Join, Retrier, Steps
+from kvcore.client._operations.tracker import Tracker
+from kvcore.client._operations.writes import build_write, parse_written, resolve_idempotency_key
+from kvcore.client._values.arguments import (
+    build_headers,
+    build_query,
+    encode_body,
+    percent_encode,
+    to_expiry,
+    to_float,
+    to_key,
+    to_optional_str,
+    to_str,
+    to_whole_seconds,
+)
 from kvcore.errors import RequestError, UnavailableError
 from kvcore.model import Ack
 from kvcore.wire.keys import ListedKey

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Final
 
-from kvcore.client._arguments import build_headers, to_str
-from kvcore.client._batch_operations import Written
-from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status
-from kvcore.client._retry import Call, Join, RetryWindow
+from kvcore.client._calls.batch_operations import Written
+from kvcore.client._calls.responses import ReceivedResponse, parse_json, raise_for_status
+from kvcore.client._calls.retry import Call, Join, RetryWindow
+from kvcore.client._values.arguments import build_headers, to_str
 from kvcore.model import JSON
 from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import WriteResponse

@@ -13,8 +13,8 @@ from datetime import timedelta
 from typing import Any
 
 from kvcore.client import AsyncClient, AsyncLock, AsyncMirror, Client, Lock, Mirror
-from kvcore.client._clients import _to_seconds
-from kvcore.client._retry import Steps
+from kvcore.client._calls.retry import Steps
+from kvcore.client._clients.shared import to_seconds
 from kvcore.errors import KvcoreError
 from kvcore.testing.pytest_plugin._server import BYPASS_HEADER, BackgroundServer
 
@@ -22,7 +22,7 @@ from kvcore.testing.pytest_plugin._server import BYPASS_HEADER, BackgroundServer
 @contextmanager
 def imitate_outage(server: BackgroundServer, url: str, elapsed_s: float | timedelta) -> Iterator[None]:
     """See the fixture `kvcore_outage`."""
-    elapsed_s = _to_seconds("elapsed_s", elapsed_s)
+    elapsed_s = to_seconds("elapsed_s", elapsed_s)
     _bring_up_to_date(url)  # otherwise a mirror could lack the write just before the block, or not
     try:
         with server.interrupt():

@@ -26,9 +26,9 @@ import msgspec
 
 from kvcore.backends.operations import Write
 from kvcore.client import AsyncClient, Retries, Value
-from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
-from kvcore.client._responses import ReceivedResponse
-from kvcore.client._retry import Call
+from kvcore.client._calls.responses import ReceivedResponse
+from kvcore.client._calls.retry import Call
+from kvcore.client._endpoint.endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.errors import KvcoreError, UnauthenticatedError, VersionNotReachedError, unwrap
 from kvcore.http.problems import problem_response
 from kvcore.model import JSON, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version, to_datetime

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvcore.client import _near_memory
-from kvcore.client._near_cache import NearCache
-from kvcore.client._near_memory import LastSeen, NearMemory, PrefixFeed
+from kvcore.client._near_cache import memory as memory_module
+from kvcore.client._near_cache.memory import LastSeen, NearMemory, PrefixFeed
+from kvcore.client._near_cache.requests import NearCache
 from kvcore.wire.changes import NOW
 from tests.consistency.simulation.near_cache import simulate_near_cache
 
@@ -89,7 +89,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
         ["put", "delete"],
         "went back",
     ),
-    "expiry is ignored": (_near_memory, "get_expiry_unix_s", lambda _: math.inf, ["delay"], ["ttl"], "its expiry"),
+    "expiry is ignored": (memory_module, "get_expiry_unix_s", lambda _: math.inf, ["delay"], ["ttl"], "its expiry"),
     "410 keeps the entries": (
         NearMemory,
         "reset",

@@ -85,7 +85,7 @@ def test_all_dead_letters_are_settled_without_the_counts_of_the_queue(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those counts are missing while the queue of the writes has no leader."""
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 1e9)  # no retries
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 1e9)  # no retries
     node.respond_with(
         problem(503, "unavailable", outcome="not-applied"),
         data_response([LETTER]),
@@ -319,7 +319,7 @@ def test_a_dry_run_warns_if_a_proxy_hides_the_grant(
     node: FakeNode, memory_node: MemoryNode, monkeypatch: pytest.MonkeyPatch, status: int, exit_code: int
 ) -> None:
     """The import itself does not need that path. An outage is a failure, because the token may be wrong."""
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 0.0)
     node.respond_with(lambda request: httpx.Response(status) if request.url.path == "/whoami" else memory_node(request))
     connect_kvctl(monkeypatch, node)
 
@@ -367,7 +367,7 @@ def test_a_command_that_fails_halfway_may_have_been_applied(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The message covers the whole command, not only its last request."""
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 1e9)  # no retries
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 1e9)  # no retries
     monkeypatch.chdir(tmp_path)
     node.respond_with(
         data_response(QUEUE),

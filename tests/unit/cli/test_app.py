@@ -63,7 +63,7 @@ def test_a_plain_read_imports_no_library_that_it_does_not_use() -> None:
     command = [sys.executable, "-c", code, "get", "k", "--url", "127.0.0.1:2"]
     loaded = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120).stdout.split()
 
-    assert "kvcore.client._sockets" in loaded
+    assert "kvcore.client._transport.with_sockets" in loaded
     assert not {"aiohttp", "asyncio", "certifi", "http.client", "urllib3"} & set(loaded)
 
 

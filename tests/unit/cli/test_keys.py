@@ -33,7 +33,7 @@ TOKEN = "a-very-secret-token"  # noqa: S105 - made up
 
 @pytest.fixture(autouse=True)
 def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 0.0)
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ def test_no_command_reports_a_success(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, line: str, response: str
 ) -> None:
     """Each command fails, and says that the response is not from kvcore."""
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 0.0)
     monkeypatch.chdir(tmp_path)
     Path("operations.jsonl").write_text('{"op":"put","key":"k","value":1}\n')
     Path("entries.jsonl").write_text('{"key":"k","value":1}\n')
@@ -93,7 +93,7 @@ def test_a_prefix_deletion_with_an_unknown_outcome_is_not_called_safe_to_repeat(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The undo of the second deletion would not bring back the keys of the first."""
-    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
+    monkeypatch.setattr("kvcore.client._calls.retry.backoff_s", lambda *_: 0.0)
     node.respond_with(next(iter(FOREIGN_SUCCESSES.values())))
 
     result = kvctl("delete", "--prefix", "a/", "--yes", "--url", "http://node")

@@ -23,7 +23,7 @@ STOPPED = 3600.0
 @pytest.fixture(params=[None, 0.05, STOPPED], ids=["no queue", "queue", "stopped worker"])
 async def node(request, monkeypatch):
     """Yield a node whose store does not purge, and needs 20 ms before each snapshot."""
-    monkeypatch.setattr("kvcore.client._mirrors._CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
     node = VirtualNode(worker_delay_s=request.param)
     node.store._now_ms = lambda: 0
 

@@ -4,14 +4,14 @@ from itertools import count
 
 import pytest
 
-from kvcore.client import _failures
+from kvcore.client._endpoint import failures as failures_module
 
 
 @pytest.fixture
 def failures(monkeypatch):
     """Each look at the clock takes a tenth of a second."""
-    monkeypatch.setattr(_failures, "monotonic", count(step=0.1).__next__)
-    return _failures.Failures()
+    monkeypatch.setattr(failures_module, "monotonic", count(step=0.1).__next__)
+    return failures_module.Failures()
 
 
 def choose(failures):
@@ -20,7 +20,7 @@ def choose(failures):
 
 def time_out(failures, address):
     for _ in range(100):
-        _failures.monotonic()
+        failures_module.monotonic()
     failures.record_silence(address, 10, 10)
 
 

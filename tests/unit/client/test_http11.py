@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvcore.client._http11 import Response, format_head
+from kvcore.client._transport.http11 import Response, format_head
 from kvcore.errors import RequestError
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nab"

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from kvcore.client import AsyncClient, Client, Retries
-from kvcore.client._request_queue import Waiter
+from kvcore.client._transport.request_queue import Waiter
 from kvcore.errors import RateLimitedError, RequestError, UnavailableError
 from kvcore.testing.waiting import eventually
 from tests.support.fake_node import (
@@ -302,7 +302,7 @@ def test_a_group_without_a_sender_frees_its_connection(node: FakeNode, monkeypat
 
     with monkeypatch.context() as patch:
         patch.setattr(queue, "add", add_with_another_thread)
-        patch.setattr("kvcore.client._dispatch._get_deadline", interrupt)
+        patch.setattr("kvcore.client._transport.dispatch._get_deadline", interrupt)
         with pytest.raises(KeyboardInterrupt):
             client.get("a")
     assert client.get("b")

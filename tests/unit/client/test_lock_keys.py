@@ -30,8 +30,8 @@ TTL_S = 3
 @pytest.fixture
 async def node(monkeypatch, request):
     """Yield a node. Waiters compare its expiries with the virtual time."""
-    monkeypatch.setattr("kvcore.client._lock_state.time", SimpleNamespace(time=lambda: loop_ms() / 1000))
-    monkeypatch.setattr("kvcore.client._mirrors._CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvcore.client._locks.state.time", SimpleNamespace(time=lambda: loop_ms() / 1000))
+    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
     limits = {"limits__max_value_bytes": "100000", "limits__page_bytes": "200000"}
     async with VirtualNode(worker_delay_s=getattr(request, "param", None), **limits) as node:
         yield node
@@ -224,7 +224,7 @@ class Process:
 async def test_each_snapshot_has_the_keys_of_one_holder_or_none(node, client, monkeypatch, seed):  # noqa: C901 - one scenario
     """Holders contend, put keys, pause and crash. An intruder writes one of their keys, which then stays its own."""
     chance = random.Random(seed)
-    monkeypatch.setattr("kvcore.client._retry.random", chance)
+    monkeypatch.setattr("kvcore.client._calls.retry.random", chance)
     owners, late_requests, seen_owners = map(str, itertools.count()), [], set()
     acknowledged = defaultdict(dict)  # by holder: the lowest number that each of its keys can have
 

@@ -17,7 +17,7 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, create_model
 
-from kvcore.client._memo_keys import derive_name, digest
+from kvcore.client._memoize.keys import derive_name, digest
 
 T = TypeVar("T")
 

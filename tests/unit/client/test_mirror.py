@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from kvcore.client import Retries
-from kvcore.client._mirror_items import MirrorItems, Update
+from kvcore.client._mirrors.items import MirrorItems, Update
 from kvcore.errors import (
     CursorExpiredError,
     ForbiddenError,
@@ -43,7 +43,7 @@ class Device:
 @pytest.fixture
 async def node(monkeypatch, request):
     """Yield a running node. Each read of a mirror checks its age, because the wall clock is not virtual."""
-    monkeypatch.setattr("kvcore.client._mirrors._CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
     async with VirtualNode(worker_delay_s=getattr(request, "param", None)) as node:
         yield node
 

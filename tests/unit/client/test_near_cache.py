@@ -121,8 +121,8 @@ async def test_a_value_is_kept_until_it_expires_and_at_most_five_minutes(
 ) -> None:
     """Neither limit needs a change from the feed."""
     started_at = now = time.time()
-    for module in ("_near_cache", "_near_memory"):
-        monkeypatch.setattr(f"kvcore.client.{module}.time", SimpleNamespace(time=lambda: now))
+    for module in ("requests", "memory"):
+        monkeypatch.setattr(f"kvcore.client._near_cache.{module}.time", SimpleNamespace(time=lambda: now))
     response = value_response()
     response.headers["expires-at"] = datetime.fromtimestamp(now + ttl_s, UTC).isoformat()
     scene.store.respond_with(response)

@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from kvcore.client import AsyncClient, Retries
-from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
-from kvcore.client._responses import ReceivedResponse
-from kvcore.client._retry import Call
+from kvcore.client._calls.responses import ReceivedResponse
+from kvcore.client._calls.retry import Call
+from kvcore.client._endpoint.endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.errors import AccessError, ConditionFailedError, SettingsError, UnavailableError
 from tests.support.fake_node import (
     VERSION,
@@ -110,9 +110,9 @@ class Scene:
 
 @pytest.fixture(autouse=True)
 def _virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvcore.client._dispatch.monotonic", now)
-    for module in ("_near_cache", "_near_memory"):
-        monkeypatch.setattr(f"kvcore.client.{module}.time", SimpleNamespace(time=now))
+    monkeypatch.setattr("kvcore.client._transport.dispatch.monotonic", now)
+    for module in ("requests", "memory"):
+        monkeypatch.setattr(f"kvcore.client._near_cache.{module}.time", SimpleNamespace(time=now))
 
 
 @pytest.fixture

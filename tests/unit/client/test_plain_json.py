@@ -5,7 +5,7 @@ from enum import IntEnum, StrEnum
 
 import pytest
 
-from kvcore.client._state import find_difference, is_plain_json
+from kvcore.client._values.state import find_difference, is_plain_json
 
 Size = IntEnum("Size", "small")
 Color = StrEnum("Color", "red")

@@ -9,7 +9,8 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Get, Increment, Merge, Retries, _retry
+from kvcore.client import Get, Increment, Merge, Retries
+from kvcore.client._calls import retry
 from kvcore.errors import UnavailableError, ValueGoneError, unwrap
 from tests.support.fake_node import VERSION, FakeNode, data_response, failed_result, problem
 from tests.unit.client.conftest import Clock
@@ -66,7 +67,7 @@ def test_no_retry_follows_a_long_sleep_of_the_machine(
     node: FakeNode, client: Any, clock: Clock, monkeypatch: pytest.MonkeyPatch, write: Callable[..., object]
 ) -> None:
     """It sleeps during the pause before the retry, and only the wall clock shows it."""
-    monkeypatch.setattr(_retry, "time", SimpleNamespace(time=lambda: time.time() + 600 * len(clock.slept_s)))
+    monkeypatch.setattr(retry, "time", SimpleNamespace(time=lambda: time.time() + 600 * len(clock.slept_s)))
     node.respond_with(LOST, problem(400, "invalid-request"))
     with pytest.raises(UnavailableError) as exc_info:
         write(client)

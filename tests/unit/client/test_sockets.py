@@ -175,7 +175,7 @@ def test_the_library_never_repeats_a_write(connect: Connect, serve: Serve, endin
 @pytest.mark.parametrize("size", [1, 30 << 20], ids=["response", "upload"])
 def test_a_frozen_node_is_a_timeout(connect: Connect, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes a node that stops reading a large value."""
-    monkeypatch.setattr("kvcore.client._retry._NODE_BYTES_PER_S", 1 << 30)  # otherwise the value gets 15 s more
+    monkeypatch.setattr("kvcore.client._calls.retry._NODE_BYTES_PER_S", 1 << 30)  # otherwise the value gets 15 s more
     with socket.create_server((HOST, 0)) as listener:
         client = connect(f"http://{HOST}:{listener.getsockname()[1]}", timeout_s=0.3)
         error = get_error(lambda: client.put("k", bytes(size)))

@@ -9,7 +9,7 @@ import pytest
 import requests
 
 from deploy.servers.ports import HOST
-from kvcore.client._tls import TlsContext, get_default_context
+from kvcore.client._endpoint.certificates import TlsContext, get_default_context
 from kvcore.system.certificates import load_tls_context
 from kvcore_tracing_otel.exporter import _build_session
 from kvcore_tracing_otel.settings import OtelSettings

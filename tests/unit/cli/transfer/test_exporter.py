@@ -327,7 +327,7 @@ def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> 
 
 def test_white_space_around_json_is_kept(node: MemoryNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a listing has lost it, the value is read again; a key that is deleted meanwhile is left out."""
-    monkeypatch.setattr("kvcore.client._pages._restore_value", lambda item, *_: item)
+    monkeypatch.setattr("kvcore.client._calls.pages._restore_value", lambda item, *_: item)
     node.put("k/00001", b" 1\n")
     node.put("k/00002", b"\t2")
     node.on_request = lambda request: (
