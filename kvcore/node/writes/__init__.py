@@ -6,7 +6,7 @@
 * `apply` sends mutations to the store, for nodes and for workers.
 * `backlog` stores accepted writes early for a request that reads the store.
 * `drain` waits for the workers, if `backlog` cannot find those writes.
-* `inheritance` stores the accepted writes that the cache has kept through a failover.
+* `gaps` ends that wait, and stores the accepted writes that the cache has kept through a failover.
 
 On a node without a queue, a `PUT /kv` takes these steps:
 

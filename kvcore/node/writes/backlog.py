@@ -7,7 +7,7 @@ first. Every request that reads the store first lets `Backlog` bring the store u
   worker applies the same write later, the store already has its version, and nothing changes.
 * If the cache is unreachable or has a gap, it cannot say what is queued. The request then waits for the workers
   (`drain`), and fails if they take too long. That the invalidator does not trust the cache is no such reason, because
-  clearing the cache keeps the pins. After a failover, `inheritance` closes the gap even if a worker is lost.
+  clearing the cache keeps the pins. `gaps` closes a gap in the background.
 * If there is no cache, or it cannot pin, nodes queue no writes. But earlier processes may have done so, and therefore
   requests wait for the workers until this process has seen the queue drained once. Plain reads wait too, but only
   while the queue shows writes, so that they go on if the queue is down.
@@ -37,7 +37,7 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.drain import QueueDrain
-from kvcore.node.writes.inheritance import InheritedPins
+from kvcore.node.writes.gaps import GapCloser, InheritedPins
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ _MAX_RANGES: Final = 2000
 _MAX_FAILOVER_S: Final = 25.0
 """A longer wait is no failover. Clients then fail as in any outage, and try another machine if they know one."""
 _QUIET_S: Final = 5.0
-_CHECK_INTERVAL_S: Final = 0.5
+_RETRY_DELAY_S: Final = 0.5
 _SWEEP_INTERVAL_S: Final = 10.0
 
 
@@ -61,7 +61,7 @@ class Backlog:
         may_exist: This node or another one may have queued writes. Otherwise the methods do nothing.
         may_lag: The store may lack accepted writes even right after one of the methods, because nodes go on queueing.
         has_queue: This node has a queue. Otherwise it cannot wait for the workers, and sees only the pinned writes.
-        inherited: Stores the pins from before a failover, if the cache keeps them. Its `run` must run too.
+        inherited: Stores the pins from before a failover, if the cache keeps them.
         started: Set once `run` has tried to find out whether writes from before the start are still queued.
     """
 
@@ -93,14 +93,14 @@ class Backlog:
         self.inherited: InheritedPins | None = None
         if queue is not None and self._pins is not None and self._pins.inherited is not None:
             drain = QueueDrain(queue, clock, ignore_silent=True)
-            self.inherited = InheritedPins(self._pins, self._pins.inherited, drain, self._apply)
+            self.inherited = InheritedPins(self._pins.inherited, drain, self._apply)
 
     async def aclose(self) -> None:
         """Stop waiting for the workers."""
         if self._drain is not None:
             await self._drain.aclose()
         if self.inherited is not None:
-            await self.inherited.aclose()
+            await self.inherited.drain.aclose()
 
     @property
     def holds_up_plain_reads(self) -> bool:
@@ -216,34 +216,36 @@ class Backlog:
 
     async def run(self) -> None:
         """Spare requests the wait for the workers where that is possible, until cancelled."""
-        sweep_at = self._now_s() + _SWEEP_INTERVAL_S
-        while True:
+        if self._pins is not None and self._drain is not None:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(GapCloser(self._pins, self._drain, self.inherited, self.started).run())
+                tasks.create_task(self._sweep(self._pins))
+        elif self._drain is not None:
+            await self._drain_once(self._drain)
+        await asyncio.Future()  # a background task that returns counts as crashed
+
+    async def _drain_once(self, drain: QueueDrain) -> None:
+        """Wait for the writes that earlier processes have queued."""
+        while not drain.has_drained:
             try:
-                if self._pins is not None and self._drain is not None:
-                    await self._close_gap(self._pins, self._drain)
-                    if self._now_s() >= sweep_at:
-                        sweep_at = self._now_s() + _SWEEP_INTERVAL_S
-                        await self._sweep(self._pins)
-                elif self._drain is not None and not self._drain.has_drained:
-                    await self._drain.wait()
+                await drain.wait()
             except UnavailableError as error:
                 logger.debug("could not catch up with the queue: %s", error)
-
-            self.started.set()
-            await asyncio.sleep(_CHECK_INTERVAL_S)  # neither the cache nor the store announces a loss
-
-    async def _close_gap(self, pins: CachePins, drain: QueueDrain) -> None:
-        """Close the cache's gap, if it has one, as soon as the store has all writes that the cache may lack."""
-        gap = (await pins.read_page()).gap
-        if gap:
-            await drain.wait()
-            await pins.close_gap(gap)
+                self.started.set()
+                await asyncio.sleep(_RETRY_DELAY_S)  # a failing server needs time to recover
+        self.started.set()
 
     async def _sweep(self, pins: CachePins) -> None:
         """End the pins that no worker will end, such as one that a paused node has added after its write was rejected.
 
-        While the workers lag, this fails, and leaves the backlog to them.
+        While the workers lag, each attempt fails, and leaves the backlog to them.
         """
-        if (await pins.read_page(KeyRange())).entries:
-            await self.wait_for_workers()
-            await self.store_ranges([KeyRange()])
+        while True:
+            await asyncio.sleep(_SWEEP_INTERVAL_S)  # nobody announces such a pin
+            try:
+                page = await pins.read_page(KeyRange())
+                if page.entries and not page.gap:
+                    await self.wait_for_workers()
+                    await self.store_ranges([KeyRange()])
+            except UnavailableError as error:
+                logger.debug("could not end the pins that the workers have left: %s", error)

@@ -5,18 +5,17 @@ lists the indexes of its *ancestors* in its own index. An ancestor's pin may be 
 it was not replicated. So no read sees it. A refresh ends it like any other pin, and the checks delete what is left once
 the gap is closed. If a failover comes before that, the next generation inherits these ancestors too.
 
-**A complete inheritance** has every acknowledged write that the store lacks. The id of the generation's first gap says
-so: it begins with `inherited all`. If this generation or an ancestor loses a pin later, it gets a gap with a random id.
-After a failover of the database alone, Redis is the same server, and has lost nothing. After a promotion, all this must
-hold (`lua/replicas.lua`):
+**A complete inheritance** has every acknowledged write that the store lacks. The state of the generation's gap says
+whether that is certain: see `GapState`. After a failover of the database alone, Redis is the same server, and has lost
+nothing. After a promotion, all this must hold (`lua/replicas.lua`):
 
 1. *The server was a running replica of the previous master.* A restarted server has only its snapshot.
 2. *Every process has waited for a replica* (`replicas`). A process that does not wait deletes the *canary* at each
-   check, as those of release 0.7 happen to do too. So the canary must have lived for some seconds.
+   check. So the canary must have lived for some seconds.
 3. *No other replica was ahead.* Sentinel chooses the replica with the highest offset, but only among those that it
    reaches, and after their `replica-priority`. A replica that was ahead needs a full sync to attach to the new master.
-   So the other replicas must become its *followers*, which have attached without one. Until then, the gap's id begins
-   with `inherited if`. A replica needs no followers if the previous master has noted that it alone was in sync.
+   So the other replicas must become its *followers*, which have attached without one. Until then, the gap is
+   `unproven`. A replica needs no followers if the previous master has noted that it alone was in sync.
 
 Limitation: that note can be outdated. It takes three faults to lose an update by that: two replicas lag in turn, the
 master dies, and a lost worker holds a write that only the other replica has.
@@ -25,7 +24,7 @@ master dies, and a lost worker holds a write that only the other replica has.
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from enum import Enum
 
 from redis.asyncio import Redis
 
@@ -34,18 +33,29 @@ from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address
 
-_COMPLETE: Final = "inherited all"
-_CONDITIONAL: Final = "inherited if"
-_WHOLE: Final = "inherited"
+
+class GapState(Enum):
+    """What a generation knows about its pins and about those of its ancestors. `lua/gap.lua` keeps it in the index.
+
+    | state    | it begins when                                      | nodes close the gap after waiting for       |
+    | -------- | --------------------------------------------------- | ------------------------------------------- |
+    | unmarked | a generation begins, or Redis loses the index       | the next state: only the scripts see this   |
+    | lost     | pinned.lua finds no mark, or misses a pinned entry  | all workers                                 |
+    | unproven | a promoted replica meets conditions 1 and 2 above   | all workers, unless it becomes `complete`   |
+    | complete | it meets 3 too, or the database alone fails over    | the inherited pins, and workers that reply  |
+    | closed   | a node closes the gap                               | nothing: the cache has all accepted writes  |
+
+    A gap gets a new id with each change of its state, and with each further loss.
+    """
+
+    LOST = b"lost"
+    UNPROVEN = b"unproven"
+    COMPLETE = b"complete"
+    CLOSED = b"closed"
 
 
-def lacks_followers(gap: str) -> bool:
-    """Return True if the inheritance of a gap is complete only once more replicas follow the master."""
-    return gap.startswith(_CONDITIONAL)
-
-
-def merge_pages(gap: str, pages: Sequence[CachePage]) -> CachePage:
-    """Return one page of `Inheritance.inherited`, given the generation's gap, and the page of each ancestor."""
+def merge_pages(pages: Sequence[CachePage], gap: str) -> CachePage:
+    """Return one page with this gap, given the page of each ancestor."""
     # Beyond the end of an incomplete page, the merged page would lack keys.
     last_key = min((max(page.entries) for page in pages if page.more), default=None)
 
@@ -56,8 +66,7 @@ def merge_pages(gap: str, pages: Sequence[CachePage]) -> CachePage:
             if is_newest and (last_key is None or key <= last_key):
                 entries[key] = entry
 
-    is_complete = gap.startswith(_COMPLETE) and all(not page.gap or page.gap.startswith(_WHOLE) for page in pages)
-    return CachePage(dict(sorted(entries.items())), more=last_key is not None, gap="" if is_complete else gap)
+    return CachePage(dict(sorted(entries.items())), more=last_key is not None, gap=gap)
 
 
 async def count_followers(master: Redis, connector: Connector) -> int:

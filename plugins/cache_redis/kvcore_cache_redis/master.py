@@ -36,7 +36,7 @@ from redis.asyncio.connection import Connection
 from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
-from kvcore_cache_redis.inheritance import count_followers, lacks_followers
+from kvcore_cache_redis.inheritance import count_followers
 from kvcore_cache_redis.pool import Pool
 from kvcore_cache_redis.replicas import PATIENT_WAIT_TIMEOUT_MS, WAIT_TIMEOUT_MS, ReplicaQuorum
 from kvcore_cache_redis.settings import Address, RedisSettings
@@ -64,7 +64,7 @@ def _digest(script: str) -> str:
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
-_GENERATION: Final = Script("replicas", "ancestors", "generation")
+_GENERATION: Final = Script("replicas", "gap", "ancestors", "generation")
 _CHECKPOINT: Final = Script("checkpoint")
 _COUNTERS: Final = Script("counters")
 _CHECK_COMMANDS: Final = Script("check_commands")
@@ -250,9 +250,9 @@ class Master:
         if self._lacks_followers and self._may_ask_replicas:
             self._followers = await count_followers(self.client, self._connector)
 
-    def warn_if_unfollowed(self, gap: str) -> None:
-        """Log once that a gap, for which requests now wait, is that of an inheritance without enough followers."""
-        if lacks_followers(gap) and not self._has_warned_of_followers:
+    def warn_of_unproven_gap(self) -> None:
+        """Log once that requests wait because the inheritance lacks followers."""
+        if not self._has_warned_of_followers:
             self._has_warned_of_followers = True
             logger.warning(_DOUBT, self, "another replica has not followed it without a full sync, and may be ahead")
 
@@ -431,7 +431,6 @@ class Master:
 
         # Once this node has waited out a new generation, tell the script, which then stops calling it new.
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
-        # The canary has the name of the key that release 0.7 deletes at each check: see `inheritance`.
         keys = (*self._generation_keys, f"{self.namespace}.replicas", f"{self.namespace}.check")
         command: list[Argument] = ["EVAL", _GENERATION.text, len(keys), *keys, self.namespace]
         command += (f"{self.address.host}:{self.address.port}", int(self._may_wait), self._followers)

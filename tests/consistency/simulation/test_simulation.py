@@ -17,7 +17,7 @@ from kvcore.node.cache.leases import Leases
 from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation, pending
 from kvcore.node.writes.backlog import Backlog
-from kvcore.node.writes.inheritance import InheritedPins
+from kvcore.node.writes.gaps import InheritedPins
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_queue_rabbitmq.counts import QueueCounter
 from kvcore_queue_rabbitmq.silence import SilentWorkers
@@ -194,20 +194,20 @@ def test_with_a_node_that_relies_on_an_unreplicated_pin(monkeypatch):
 @pytest.mark.parametrize("faults", [["old snapshot"], ["promotion", "eviction"]])
 def test_with_an_incomplete_inheritance_taken_for_complete(monkeypatch, faults):
     """The checker fails if a node ignores a silent worker although the cache has lost pins."""
-    store_all = InheritedPins._store_all
+    store_all = InheritedPins.store_all
 
     async def always_complete(self):
         await store_all(self)
         return True
 
-    monkeypatch.setattr(InheritedPins, "_store_all", always_complete)
+    monkeypatch.setattr(InheritedPins, "store_all", always_complete)
     assert_checker_fails(monkeypatch, ["lost worker", *faults], ["accepted", *["no-cache"] * 4])
 
 
 @pytest.mark.slow
 def test_without_storing_the_inherited_pins(monkeypatch):
     """The checker fails if a node only asks whether the inheritance is complete."""
-    monkeypatch.setattr("kvcore.node.writes.inheritance._to_writes", lambda page: [])
+    monkeypatch.setattr("kvcore.node.writes.gaps._to_writes", lambda page: [])
     assert_checker_fails(monkeypatch, ["lost worker", "promotion"], ["accepted", *["no-cache"] * 4])
 
 

@@ -423,7 +423,7 @@ LOSSES = {
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("moment", ["before", "after"])
 async def test_no_loss_is_taken_for_complete(servers, loss, moment):
-    """An `allkeys-*` policy evicts a key before or after the promotion. So does a node of 0.7 that clears the cache."""
+    """An `allkeys-*` policy evicts a key before or after the promotion."""
     master, replica = await servers.start_replicated(1)
     async with servers.open_settled(master) as cache:
         previous = await cache._monitor.master()
@@ -443,13 +443,13 @@ async def test_no_loss_is_taken_for_complete(servers, loss, moment):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("doubt", "reason"),
-    [("a process of 0.7", "older release"), ("an open gap", "had a gap"), ("a long absence", "for minutes")],
+    [("a process without WAIT", "may not use WAIT"), ("an open gap", "had a gap"), ("a long absence", "for minutes")],
 )
 async def test_a_promoted_replica_does_not_vouch_in_doubt(servers, caplog, doubt, reason):
     """The log says why."""
     master, replica = await servers.start_replicated(1)
     async with servers.open_settled(master) as cache:
-        if doubt == "a process of 0.7":
+        if doubt == "a process without WAIT":
             ask(master, "DEL", CANARY)
             await check(cache)
         elif doubt == "an open gap":
@@ -531,4 +531,27 @@ async def test_nothing_stays_of_an_ancestor(servers):
 def test_a_merged_page_ends_where_the_first_ancestor_has_more():
     """Otherwise the next page would skip "c". Of two pins of a key, the newer one counts."""
     pages = [CachePage({"a": TWO, "b": ONE}, more=True), CachePage({"a": ONE, "b": TWO, "d": ONE})]
-    assert merge_pages("inherited all", pages) == CachePage({"a": TWO, "b": TWO}, more=True)
+    assert merge_pages(pages, "") == CachePage({"a": TWO, "b": TWO}, more=True)
+
+
+@pytest.mark.parametrize(
+    ("marks", "expected"),
+    [
+        ([], ["unmarked"]),
+        (["\0"], ["closed", ""]),
+        (["\0abc123"], ["lost", "abc123"]),
+        (["\0inherited if 2 index"], ["unproven", "inherited if 2 index", 2]),
+        (["\0inherited all index"], ["complete", "inherited all index"]),
+    ],
+)
+def test_the_marks_keep_their_spelling(server, marks, expected):
+    """Processes of two releases read and write them during an upgrade."""
+    ask(server, "DEL", "index")
+    for member in ("\1ancestor", "slot", *marks):
+        ask(server, "ZADD", "index", "0", member)
+
+    functions = master_module.Script("gap").text
+    assert ask(server, "EVAL", functions + "return {read_gap(KEYS[1])}", "1", "index") == expected
+    if expected[0] in ("unproven", "complete"):
+        script = functions + "return name_inherited_gap('index', ARGV[1])"
+        assert ask(server, "EVAL", script, "0", *map(str, expected[2:])) == expected[1]

@@ -79,14 +79,9 @@ async def cluster():
 @asynccontextmanager
 async def running(service):
     """Run the background tasks, and give them a second."""
-    task = asyncio.create_task(service.batch.backlog.inherited.run())
-    try:
-        async with running_backlog(service):
-            await asyncio.sleep(1)  # in virtual time
-            yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
+    async with running_backlog(service):
+        await asyncio.sleep(1)  # in virtual time
+        yield
 
 
 async def test_a_complete_inheritance_replaces_a_lost_worker(cluster):

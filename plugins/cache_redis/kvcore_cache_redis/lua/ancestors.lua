@@ -1,9 +1,4 @@
--- Functions that keep the ancestors of a generation in its index, and its gap. inheritance.py explains both.
-
-local function read_gap(index)
-  local mark = redis.call('ZRANGEBYLEX', index, '-', '(\1')[1]
-  return mark and string.sub(mark, 2) or 'lost'
-end
+-- Functions that keep the ancestors of a generation in its index. inheritance.py explains ancestors.
 
 local function list_ancestors(index)
   local ancestors = redis.call('ZRANGEBYLEX', index, '[\1', '(\2')
@@ -18,19 +13,19 @@ local function list_slots(index, limit)
 end
 
 -- Returns whether the generation has been handed all pins, and has noticed no loss since.
-local function is_whole(gap)
-  return gap == '' or string.find(gap, '^inherited') ~= nil
+local function is_whole(index)
+  local state = read_gap(index)
+  return state ~= 'lost' and state ~= 'unmarked'
 end
 
 -- Makes a generation, and those of its ancestors that still have pins, the ancestors of a new one. Returns whether all
 -- of them are whole.
 local function inherit(index, previous)
   redis.call('ZADD', index, '0', '\1' .. previous)
-  local gap = read_gap(previous)
-  local are_whole = is_whole(gap)
+  local are_whole = is_whole(previous)
 
-  for _, ancestor in ipairs(gap == '' and {} or list_ancestors(previous)) do
-    are_whole = are_whole and is_whole(read_gap(ancestor))
+  for _, ancestor in ipairs(read_gap(previous) == 'closed' and {} or list_ancestors(previous)) do
+    are_whole = are_whole and is_whole(ancestor)
     if list_slots(ancestor, '1')[1] then
       redis.call('ZADD', index, '0', '\1' .. ancestor)
     end

@@ -2,6 +2,7 @@
 --
 -- KEYS: the index of pinned entries. ARGV: the id of the gap.
 
-if redis.call('ZREM', KEYS[1], '\0' .. ARGV[1]) == 1 then
-  redis.call('ZADD', KEYS[1], '0', '\0')
+local _, gap = read_gap(KEYS[1])
+if gap == ARGV[1] then
+  replace_gap(KEYS[1], gap, '')
 end

@@ -60,15 +60,11 @@ end
 
 local index = name_index(generation, store)
 
-local function open_inherited_gap(terms)
-  redis.call('ZADD', index, '0', '\0inherited ' .. terms .. ' ' .. index)
-end
-
--- Gives a new generation the pins of the recorded one. If some may be missing, this returns why, and leaves it to
--- pinned.lua to open an ordinary gap.
+-- Gives a new generation the pins of the recorded one. If some may be missing, this returns why, and leaves the index
+-- unmarked.
 local function hand_over()
   local previous = name_index(recorded_generation, recorded_store)
-  local open_terms = string.match(read_gap(previous), '^inherited (if %d+)')
+  local previous_state, _, still_demanded = read_gap(previous)
   local is_same_server = run_id == recorded_run_id
 
   if not inherit(index, previous) then
@@ -76,13 +72,13 @@ local function hand_over()
   elseif run_id == '' then
     return 'it forbids INFO'
   elseif is_same_server and generation == recorded_generation then -- only the database has failed over
-    return open_inherited_gap(open_terms or 'all')
-  elseif is_same_server or open_terms then
+    return replace_gap(index, nil, name_inherited_gap(index, still_demanded))
+  elseif is_same_server or previous_state == 'unproven' then
     return 'the master has changed twice in a row'
   end
 
   local demanded, doubt = demand_followers(info, address)
-  return doubt or open_inherited_gap('if ' .. demanded)
+  return doubt or replace_gap(index, nil, name_inherited_gap(index, demanded))
 end
 
 local doubt = nil
@@ -93,7 +89,7 @@ if recorded_generation ~= generation or recorded_store ~= store then
   -- An identity ends with its timeline. If more than that has changed, an operator has accepted a restored database,
   -- and may have removed the queued writes on purpose.
   local has_same_store = string.sub(store, 1, 24) == string.sub(recorded_store, 1, 24)
-  if recorded_generation ~= '' and has_same_store and read_gap(index) == 'lost' then
+  if recorded_generation ~= '' and has_same_store and read_gap(index) == 'unmarked' then
     doubt = hand_over()
   end
 
@@ -114,13 +110,11 @@ if is_new and generation == awaited_generation then
   redis.call('HSET', KEYS[1], 'new', '0')
 end
 
-local gap = read_gap(index)
-local demanded = tonumber(string.match(gap, '^inherited if (%d+)') or '')
-local lacks_followers = demanded and demanded > math.max(followers, count_certain_followers(info))
-if demanded and not lacks_followers then
-  redis.call('ZREM', index, '\0' .. gap)
-  open_inherited_gap('all')
-elseif gap == '' then
+local state, gap, demanded = read_gap(index)
+local lacks_followers = state == 'unproven' and demanded > math.max(followers, count_certain_followers(info))
+if state == 'unproven' and not lacks_followers then
+  replace_gap(index, gap, name_inherited_gap(index))
+elseif state == 'closed' then
   forget_ancestors(index)
 end
 

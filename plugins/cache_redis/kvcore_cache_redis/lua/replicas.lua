@@ -97,7 +97,7 @@ local function demand_followers(info, address)
   elseif not is_recent then
     return nil, 'it has not heard from the previous master for minutes'
   elseif redis.call('GET', CANARY) ~= 'all wait' then
-    return nil, 'a node or worker has not waited for replicas, because it may not use WAIT or has an older release'
+    return nil, 'a node or worker has not waited for replicas, because it may not use WAIT'
   end
 
   local is_only_in_sync = redis.call('HGET', NOTES, 'only in sync') == address
