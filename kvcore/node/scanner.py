@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
+import msgspec
+
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import Listing, ScanPage, Store
@@ -14,6 +16,7 @@ from kvcore.node.tuning import PAGE_DEADLINE_S
 
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
+_encode: Final = msgspec.json.Encoder().encode
 
 
 class Scanner:
@@ -51,6 +54,26 @@ class Scanner:
             if claim is not None:
                 claim.add(-previous_bytes)
             yield page
+
+
+def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
+    """Return the first keys that have at most `max_bytes` together, but at least one.
+
+    The sizes of the values count only if `with_values` is true.
+    """
+    # Measuring the whole page at once spares the loop if everything fits.
+    value_bytes = sum(metadata.size_bytes for metadata in page.items) if with_values else 0
+    if len(_encode([metadata.key for metadata in page.items])) + value_bytes <= max_bytes:
+        return page
+
+    total_bytes = 0
+    for count, metadata in enumerate(page.items):
+        total_bytes += len(_encode(metadata.key))  # JSON escapes control characters
+        if with_values:
+            total_bytes += metadata.size_bytes
+        if count and total_bytes > max_bytes:
+            return page.first(count)
+    return page
 
 
 def _page_bytes(page: ScanPage) -> int:

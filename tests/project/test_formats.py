@@ -10,13 +10,13 @@ from kvcore.backends.changelog import HighWatermarks
 from kvcore.backends.identity import StoreIdentity, derive_store_id
 from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write
 from kvcore.client._memoize.keys import digest
-from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
 from kvcore.node.auth.token_row import TokenRecord, decode_row
 from kvcore.node.changes.log import Position, _checksum
 from kvcore.node.cluster.report import Report
 from kvcore.node.commits import history_rows
 from kvcore.node.transactions.saved_results import decode_result, key_digest, request_fingerprint
+from kvcore.wire.cursors import decode_cursor, encode_cursor
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore_cache_redis.cache import _decode_entry, _encode
 from kvcore_queue_rabbitmq.publisher import pack, unpack

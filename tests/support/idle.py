@@ -18,12 +18,13 @@ import pytest
 
 from kvcore.http.monitor import RequestMonitor
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.turns import Turns, WeightedSemaphore
+from kvcore.http.turns import Turns
 from kvcore.node import runtime
 from kvcore.node.components import Components
 from kvcore.node.memory import MemoryBudget
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.batcher import Batcher
+from kvcore.system.semaphore import WeightedSemaphore
 from kvcore_resp.memory import PausedInput
 from kvcore_resp.rounds import Scheduler
 from kvcore_resp.server import Server

@@ -24,7 +24,6 @@ from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import check_json_headers, parse_read_headers, parse_write_headers
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
-from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
@@ -35,6 +34,7 @@ from kvcore.node.writes.requests import RestoreStatus
 from kvcore.registry import PluginRegistry
 from kvcore.wire import admin as wire
 from kvcore.wire.cluster import Cluster
+from kvcore.wire.cursors import decode_cursor, encode_cursor
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedCount, ErasedPage, EraseQuery
 from kvcore.wire.kv import Data, embed_value

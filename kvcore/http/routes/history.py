@@ -14,7 +14,6 @@ from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import check_json_headers, check_json_type, parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import Response
-from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.routes.kv import build_read_response
 from kvcore.http.turns import Turns
 from kvcore.http.writes import build_write_response
@@ -22,6 +21,7 @@ from kvcore.model import Version, to_datetime, version_ms
 from kvcore.node.commits.history_rows import DeletionRecord, VersionRecord
 from kvcore.node.service import KeyValueService
 from kvcore.wire import history as wire
+from kvcore.wire.cursors import decode_cursor, encode_cursor
 from kvcore.wire.kv import Data, WriteConditions, WriteResponse
 
 _DELETION_ID: Final = re.compile("[0-9a-f]{24}")

@@ -2,9 +2,7 @@
 
 import asyncio
 import re
-from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence
-from hashlib import blake2b
 from typing import Final
 
 import msgspec
@@ -13,7 +11,7 @@ from litestar import Controller
 from kvcore.backends.authenticator import Grant
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import DeletionPosition, ReadResult
-from kvcore.backends.store import KeyMetadata, ScanPage
+from kvcore.backends.store import KeyMetadata
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
@@ -23,8 +21,10 @@ from kvcore.http.responses import NO_CACHE
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.prefixes.folders import MAX_PAGE_S, FolderRequest
+from kvcore.node.scanner import truncate_page
 from kvcore.node.service import KeyValueService
 from kvcore.system.page_size import PageSize, count_fitting
+from kvcore.wire.cursors import decode_cursor, encode_cursor
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -36,15 +36,10 @@ from kvcore.wire.keys import (
 )
 from kvcore.wire.validation.errors import InvalidRequestError
 
-_DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
 """Values can grow between the scan and the read. If a page grows by more than this, the request gets 503."""
 _PART_BYTES: Final = 1 << 20
 """A page reads its values from the store in parts. The first part has this size, and quick parts grow."""
-_WRONG_CURSOR: Final = (
-    "the cursor does not belong to this prefix, range, direction or delimiter:"
-    " send it unchanged, or start again without it"
-)
 _DELETION_CURSOR: Final = re.compile(r"([0-9a-f]{24})\.(.*)")
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -147,26 +142,6 @@ async def _list_folder(
     return KeyPage(items, cursor, page.folders)
 
 
-def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
-    """Return the first keys that have at most `max_bytes` together, but at least one.
-
-    The sizes of the values count only if `with_values` is true.
-    """
-    # Measuring the whole page at once spares the loop if everything fits.
-    value_bytes = sum(metadata.size_bytes for metadata in page.items) if with_values else 0
-    if len(_encode([metadata.key for metadata in page.items])) + value_bytes <= max_bytes:
-        return page
-
-    total_bytes = 0
-    for count, metadata in enumerate(page.items):
-        total_bytes += len(_encode(metadata.key))  # JSON escapes control characters
-        if with_values:
-            total_bytes += metadata.size_bytes
-        if count and total_bytes > max_bytes:
-            return page.first(count)
-    return page
-
-
 async def _build_items(
     service: KeyValueService, query: ListQuery, listed: Sequence[KeyMetadata]
 ) -> tuple[list[ListedKey], int]:
@@ -267,28 +242,3 @@ def _parse_deletion_cursor(prefix: str, cursor: str) -> DeletionPosition:
 
     deletion_id, key_cursor = match.groups()
     return DeletionPosition(decode_cursor(prefix, key_cursor, deletion_id.encode()), Version(deletion_id))
-
-
-def encode_cursor(prefix: str, position: str, options: bytes = b"") -> str:
-    """Return the cursor for a position, which begins with `prefix`."""
-    digest = blake2b(prefix.encode() + options, digest_size=_DIGEST_BYTES).digest()
-    return urlsafe_b64encode(digest + position.removeprefix(prefix).encode()).decode().rstrip("=")
-
-
-def decode_cursor(prefix: str, cursor: str, options: bytes = b"") -> str:
-    """Return the position at which a listing continues.
-
-    Raises:
-        InvalidRequestError: the cursor does not belong to this prefix and these options.
-    """
-    padding = "=" * (-len(cursor) % 4)
-    try:
-        decoded = b64decode(cursor + padding, altchars=b"-_", validate=True)
-        position = prefix + decoded[_DIGEST_BYTES:].decode()
-    except ValueError:
-        raise InvalidRequestError(_WRONG_CURSOR) from None
-
-    # Encoding the position again checks the digest of the prefix and the options. No key has a NUL.
-    if "\0" in position or encode_cursor(prefix, position, options) != cursor:
-        raise InvalidRequestError(_WRONG_CURSOR)
-    return position

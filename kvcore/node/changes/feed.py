@@ -18,7 +18,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from operator import attrgetter
 from random import Random
 from typing import Final, Protocol
@@ -30,6 +29,7 @@ from kvcore.config.settings import Settings
 from kvcore.errors import DamagedStoreError, KvcoreError, outcome_not_applied, unwrap
 from kvcore.model import Entry
 from kvcore.node.changes.draft import SharedPage, drop_covered
+from kvcore.node.changes.listings import SharedListings
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.changes.pages import KeyBacklog, PageReader
 from kvcore.node.changes.watchers import Group, Page, StoredBacklog, Watcher, deliver
@@ -46,7 +46,8 @@ _MAX_READS_PER_ROUND: Final = 3
 _MAX_DELAY_S: Final = 2.0
 """A watcher that has not had its turn this long after its wait gets an empty page, before its client gives up."""
 
-_Choose = Callable[[Sequence[Group]], Group]
+_Reader = Callable[[Sequence[Group]], Group]
+"""A reader of long pages, which is known by how it chooses its next group."""
 
 
 class _Backlog(KeyBacklog, Protocol):
@@ -66,6 +67,7 @@ class Feed:
         self._pages = PageReader(settings, store, self._log, now_ms)
         self.page_bytes = self._pages.page_bytes
         self.now_ms = now_ms
+        self.listings = SharedListings()
         self._metrics = metrics.changes
 
         self._watchers: dict[Watcher, None] = {}  # an ordered set: the watcher served longest ago is first
@@ -74,10 +76,8 @@ class Feed:
         self._log_end = Position((), 0)  # the position at `_watermarks`
         self._live_position: Position | None = None  # the position of the watchers that keep up
         self._stored_backlog = StoredBacklog(0, ())
-        # Each reader of long pages is known by how it chooses a group. A watcher that has got an empty page loses its
-        # place among the others, so only chance gives every group its turn.
-        self._readers: tuple[_Choose, ...] = (partial(max, key=attrgetter("rank")), Random(0).choice)  # noqa: S311 - not a secret
-        self._busy_readers: set[_Choose] = set()
+        self._chance = Random(0)  # noqa: S311 - not a secret
+        self._busy_readers: set[_Reader] = set()
         self.is_draining = False
 
     async def read(
@@ -226,9 +226,9 @@ class Feed:
         if near:
             await self._serve_near(_choose_groups(near), backlog, stored)
 
-    def _assign_readers(self, groups: list[Group]) -> Iterator[tuple[_Choose, Group]]:
+    def _assign_readers(self, groups: list[Group]) -> Iterator[tuple[_Reader, Group]]:
         """Yield a group for each reader of long pages that is free."""
-        for reader in self._readers:
+        for reader in (self._choose_nearest, self._choose_by_chance):
             if groups and reader not in self._busy_readers:
                 group = reader(groups)
                 groups.remove(group)
@@ -243,6 +243,14 @@ class Feed:
                 if watcher.deadline_at <= late_at or self.is_draining:
                     watcher.resolve(Page((), group.position, more=True, missed_keys=watcher.missed_keys))
 
+    def _choose_nearest(self, groups: Sequence[Group]) -> Group:
+        """Prefer the group that is nearest to the end of the log, because it soon needs no long pages any more."""
+        return max(groups, key=attrgetter("rank"))
+
+    def _choose_by_chance(self, groups: Sequence[Group]) -> Group:
+        """Give every group its turn. An order would not, because a watcher loses its place with each empty page."""
+        return self._chance.choice(groups)
+
     async def _find_log_end(self, watermarks: HighWatermarks, watchers: Sequence[Watcher]) -> Position | None:
         """Return the position at the high watermarks. Return None if that takes a read, and no watcher can be there."""
         if watermarks != self._watermarks:
@@ -255,7 +263,7 @@ class Feed:
         return self._log_end
 
     async def _serve_far(
-        self, reader: _Choose, group: Group, watermarks: HighWatermarks, backlog: _Backlog, stored: StoredBacklog | None
+        self, reader: _Reader, group: Group, watermarks: HighWatermarks, backlog: _Backlog, stored: StoredBacklog | None
     ) -> None:
         """Read a long page."""
         try:

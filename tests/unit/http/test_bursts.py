@@ -15,15 +15,16 @@ import uvloop
 from kvcore.backends.operations import Requester, Write
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError
-from kvcore.http.routes import changes
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.uvicorn_adapter import UvicornServer
-from kvcore.http.turns import Turns, WeightedSemaphore
+from kvcore.http.turns import Turns
+from kvcore.node.changes.blocks import Encoding
 from kvcore.node.instance import Node
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.tuning import TierTuning, Tuning
+from kvcore.system.semaphore import WeightedSemaphore
 from kvcore.testing.waiting import eventually
 from tests.support.idle import expect_idle_at_end
 from tests.unit.http.nodes import open_app, serve_node
@@ -151,7 +152,7 @@ async def test_slow_writes_and_listings_do_not_stop_reads(slow: bytes) -> None:
 @pytest.mark.parametrize("from_beginning", [False, True])
 async def test_watchers_share_a_page_only_with_their_equals(from_beginning: bool) -> None:
     """A page is built once for each prefix and format. The prefix is what the token of a watcher was checked for."""
-    keys, join = [*KEYS, "b/1"], changes._WatchResponse._join_into_blocks
+    keys, join = [*KEYS, "b/1"], Encoding.join
     kinds = [(prefix, values) for prefix in ("", "a/", "a/1", "b/") for values in (True, False)]
     async with serve_node() as (node, client):
         after = "beginning" if from_beginning else (await client.get("/changes")).json()["cursor"]
@@ -162,7 +163,7 @@ async def test_watchers_share_a_page_only_with_their_equals(from_beginning: bool
             assert [change["key"] for change in page["data"]] == [key for key in keys if key.startswith(prefix)]
             assert {"value" in change for change in page["data"]} == {values}
 
-        with patch.object(changes._WatchResponse, "_join_into_blocks", autospec=True, side_effect=join) as spy:
+        with patch.object(Encoding, "join", autospec=True, side_effect=join) as spy:
             await asyncio.gather(*(watch(*kind) for kind in kinds * 5))
         assert spy.call_count == len(kinds)
         assert node.memory.used_bytes == 0

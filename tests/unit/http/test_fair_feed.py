@@ -243,7 +243,7 @@ async def test_watchers_that_miss_a_key_share_the_bytes_of_their_page(node, clie
     await node.write(name_keys("", 101))
     await node.write({"00000": 2})
     encoded = []
-    monkeypatch.setattr("kvcore.http.routes.changes.embed_value", lambda *_, **__: encoded.append(1) or {})
+    monkeypatch.setattr("kvcore.node.changes.blocks.embed_value", lambda *_, **__: encoded.append(1) or {})
     monkeypatch.setattr(node.node.feed, "now_ms", itertools.count(loop_ms()).__next__)
 
     pages = await asyncio.gather(*(client.changes(after=cursor, values=True, limit=100) for _ in range(10)))
