@@ -19,7 +19,7 @@ LISTING_SEPARATOR: Final = "_"
 """In a cursor, this separates the position in the log from the cursor of a listing that is not finished."""
 
 PageTime = Annotated[
-    Timestamp | None,
+    Timestamp,
     Meta(
         description="If `more` is false, the node's time of the moment that your copy shows. The keys in your copy whose"
         " `expires_at` is not later have expired."
@@ -81,7 +81,7 @@ class ChangePage(msgspec.Struct, frozen=True):
     changes: Sequence[Change] = field(name="data")
     cursor: str
     more: bool
-    time: PageTime = None
+    time: PageTime
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -89,4 +89,4 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
     cursor: str
     more: bool
-    time: PageTime = None
+    time: PageTime

@@ -17,6 +17,7 @@ from kvcore.client._transport.with_aiohttp import AiohttpTransport
 from kvcore.client._transport.with_sockets import SocketTransport
 from kvcore.wire.idempotency import is_short_lived
 
+PAGE_TIME = "2020-01-01T00:00:00Z"
 VERSION = "0198f3a7c2d10000a1b2c3d4"
 
 Handler = Callable[[httpx.Request], httpx.Response]
@@ -69,6 +70,7 @@ def changes_response(cursor: str, *keys: str, more: bool = False) -> httpx.Respo
         [{"key": key, **members, "cursor": f"{cursor}.{index}"} for index, key in enumerate(keys)],
         cursor=cursor,
         more=more,
+        time=PAGE_TIME,
     )
 
 

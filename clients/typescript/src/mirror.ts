@@ -245,7 +245,7 @@ export class LiveMirror<T> implements Mirror<T> {
     const differences = this.#copy.commit(page);
     const isFirst = !this.#confirmed.number;
     // Two rounds can both find that nothing has changed.
-    if (asked.number > this.#confirmed.number) [this.#confirmed, this.#momentMs] = [asked, page.time?.getTime() ?? NaN];
+    if (asked.number > this.#confirmed.number) [this.#confirmed, this.#momentMs] = [asked, page.time.getTime()];
     this.#error = this.#failure = undefined;
     if (this.#isInOutage) this.#log("is current again");
     this.#isInOutage = false;

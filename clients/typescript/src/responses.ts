@@ -188,8 +188,8 @@ export function parseCaller(reply: Reply): Caller {
 
 export function parseChangePage(reply: Reply): ChangePage {
   const { data, cursor, more, time } = parseJson(reply);
-  expect(typeof cursor === "string" && typeof more === "boolean");
-  return { changes: data.map(toChange), cursor, more, time: parseTime(time) };
+  expect(typeof cursor === "string" && typeof more === "boolean" && typeof time === "string");
+  return { changes: data.map(toChange), cursor, more, time: new Date(time) };
 }
 
 export function expect(condition: boolean): asserts condition {

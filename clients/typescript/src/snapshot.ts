@@ -80,7 +80,7 @@ export async function readSnapshot<T>(
 
 /** Return true if a key no longer exists at the moment of a page. The feed reports an expiry late. */
 export function hasExpired(expiresAtMs: number | undefined, page: ChangePage): boolean {
-  return expiresAtMs !== undefined && page.time !== undefined && expiresAtMs <= page.time.getTime();
+  return expiresAtMs !== undefined && expiresAtMs <= page.time.getTime();
 }
 
 /** Return what `type` makes of a JSON value, or the `Value` itself. Throw a TypeError that names the key. */

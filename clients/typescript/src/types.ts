@@ -237,7 +237,7 @@ export interface ChangePage {
   /** It is false once you have caught up. */
   more: boolean;
   /** If `more` is false, the node's time of the moment that your copy shows. It decides which keys have expired. */
-  time: Date | undefined;
+  time: Date;
 }
 
 export interface Typed<T> {

@@ -21,14 +21,14 @@ ApplyPage = Callable[[ChangePage], bool]
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """The moment that a copy shows, as a cursor of the feed and as the node's time. A node of 0.7.0 sends no time."""
+    """The moment that a copy shows, as a cursor of the feed and as the node's time."""
 
     cursor: str
-    time: datetime | None
+    time: datetime
 
     def has_expired(self, expires_at: datetime | None) -> bool:
         """Return True if a key with this expiry no longer exists at this moment."""
-        return expires_at is not None and self.time is not None and expires_at <= self.time
+        return expires_at is not None and expires_at <= self.time
 
 
 def catch_up(

@@ -225,7 +225,7 @@ class Follower:
     def _is_expiry_due(self) -> bool:
         """Return True if a key has probably expired by now. Only the node's time decides that, so ask at once."""
         moment, expiry = self._moment, self.copy.next_expiry
-        if moment is None or moment.time is None or expiry is None:
+        if moment is None or expiry is None:
             return False
         return expiry - moment.time <= timedelta(seconds=self.age_s)
 

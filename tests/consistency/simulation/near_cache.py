@@ -116,7 +116,7 @@ class _Transport:
                 Change(event.key, event.entry.version, event.entry.value is None, None, None, None, "")
                 for event in page.changes
             ]
-            return self._respond(ChangePage(changes, str(page.position), page.more))
+            return self._respond(ChangePage(changes, str(page.position), page.more, to_datetime(page.time_ms)))
         if path == "/keys":
             await node.service.delete_prefix(query["prefix"], limit=10, ack=ack)
             return self._respond({"data": {"deleted": 0}, "cursor": None})

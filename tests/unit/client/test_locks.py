@@ -14,6 +14,7 @@ import pytest
 from kvcore.client import AsyncClient
 from kvcore.errors import LockLostError, LockTimeoutError, UnavailableError
 from tests.support.fake_node import (
+    PAGE_TIME,
     VERSION,
     AsyncFakeTransport,
     FakeNode,
@@ -181,7 +182,7 @@ async def test_a_waiter_does_not_read_the_key_for_each_renewal(node, monkeypatch
         is_renewed = wait_s and now() < started_at + 49
         await asyncio.sleep(5 if is_renewed else wait_s)
         changes = [describe_key(now()) | {"deleted": False, "size": 1, "cursor": "1"}] if is_renewed else []
-        return data_response(changes, cursor="1", more=False)
+        return data_response(changes, cursor="1", more=False, time=PAGE_TIME)
 
     held = data_response([{"status": 200, "value": "other", **describe_key(now())}])
     node.respond_with(TAKEN, held, data_response([failed_result("k", 404, "key-not-found")]), COMMITTED)

@@ -108,7 +108,7 @@ export class Snapshot {
     const deadline = performance.now() + CATCH_UP_MS;
     while (this.#cursor !== null) {
       const page = await this.#readChanges({ after: this.#cursor, values: "true" });
-      this.#momentMs = page.time ? Date.parse(page.time) : -Infinity;
+      this.#momentMs = Date.parse(page.time);
       this.#cursor = page.cursor;
 
       const { lines, isExact } = await this.#encodePage(page);

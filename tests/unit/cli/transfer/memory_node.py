@@ -14,7 +14,15 @@ import pytest
 from kvcore.client import Client, Value
 from kvcore.errors import UnavailableError
 from kvcore.model import JSON
-from tests.support.fake_node import FakeTransport, Handler, failed_result, problem, stored_result, value_response
+from tests.support.fake_node import (
+    PAGE_TIME,
+    FakeTransport,
+    Handler,
+    failed_result,
+    problem,
+    stored_result,
+    value_response,
+)
 
 HEALTH = {
     "status": "healthy",
@@ -126,7 +134,8 @@ class MemoryNode:
             for key in old | self.entries
             if key.startswith(prefix) and old.get(key) is not self.entries.get(key)
         ]
-        return httpx.Response(200, content=msgspec.json.encode({"data": changes, "cursor": cursor, "more": False}))
+        page = {"data": changes, "cursor": cursor, "more": False, "time": PAGE_TIME}
+        return httpx.Response(200, content=msgspec.json.encode(page))
 
     def _line(self, key: str) -> dict[str, object]:
         entry = self.entries[key]

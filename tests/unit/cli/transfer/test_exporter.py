@@ -18,7 +18,15 @@ from kvcore.cli.transfer.reader import Source
 from kvcore.cli.transfer.store_address import StoreAddress
 from kvcore.errors import SettingsError
 from kvcore.system.environment import LOCAL_URL
-from tests.support.fake_node import VERSION, FakeNode, changes_response, connect_kvctl, data_response, problem
+from tests.support.fake_node import (
+    PAGE_TIME,
+    VERSION,
+    FakeNode,
+    changes_response,
+    connect_kvctl,
+    data_response,
+    problem,
+)
 from tests.support.fixtures import require_tool
 from tests.support.kvctl import kvctl
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
@@ -308,7 +316,12 @@ def test_the_last_state_of_a_key_decides_whether_it_is_unreadable() -> None:
         changes_response("1"),
         data_response([listed, listed | {"key": "b", "value": 1}], cursor=None),
         problem(500, "unreadable-value"),
-        data_response([change | {"deleted": True}, change | {"key": "b", "unreadable": "?"}], cursor="2", more=False),
+        data_response(
+            [change | {"deleted": True}, change | {"key": "b", "unreadable": "?"}],
+            cursor="2",
+            more=False,
+            time=PAGE_TIME,
+        ),
     )
     with make_client(node) as client:
         summary = export(client, "", lambda data: None, lambda summary: None)
