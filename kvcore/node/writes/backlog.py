@@ -131,10 +131,10 @@ class Backlog:
         return (await self._store_pages([key_range], inline=True)).get(key_range) if self.may_exist else None
 
     async def _store_pages(
-        self, ranges: Sequence[KeyRange], *, inline: bool, pinned_only: bool = False
+        self, ranges: Sequence[KeyRange], *, inline: bool, pinned_only: bool = False, has_waited: bool = False
     ) -> dict[KeyRange, str]:
         """Store a page of each range. Return the last key of each page after which more may follow."""
-        drain = None if pinned_only else self._drain
+        drain = None if pinned_only or has_waited else self._drain
         if self._pins is None:
             if drain is not None and not drain.has_drained:
                 await self.wait_for_workers()
@@ -149,7 +149,9 @@ class Backlog:
                         raise page.with_outcome("not-applied")
                     if drain is not None and (isinstance(page, KvcoreError) or page.gap):
                         await self.wait_for_workers()
-                        return {}
+                        # That wait depends on the clocks of the nodes, so also store the pins that the cache does have.
+                        is_down = isinstance(page, KvcoreError)
+                        return {} if is_down else await self._store_pages(ranges, inline=inline, has_waited=True)
 
                     if not isinstance(page, KvcoreError) and page.entries:
                         writes += [Mutation(key, entry) for key, entry in page.entries.items()]

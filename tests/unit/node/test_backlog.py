@@ -15,6 +15,7 @@ from kvcore.errors import UnavailableError, unwrap
 from kvcore.model import Entry, Mutation
 from kvcore.node.cache.no_cache import NoCache
 from kvcore.node.prefixes.folders import FolderRequest
+from kvcore.node.writes.drain import QueueDrain
 from kvcore.testing.samples import version
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from tests.support.fake_cluster import FakeCluster, make_settings, write_status
@@ -143,6 +144,27 @@ async def test_waits_for_a_write_whose_version_is_ahead_of_the_wall_clock():
         await anext(deliveries)
         with pytest.raises(UnavailableError, match="the workers have not stored"):
             await increment(cluster.service)
+
+
+async def test_waits_for_a_held_write_of_a_node_whose_clock_is_fast():
+    """This node has seen no version of that node, so its own clock says that the write came after the request."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.node(ahead_ms=5000))
+    cluster.cache.slots.clear()
+
+    async with cluster.queue.consume("writes", 10) as deliveries:
+        await anext(deliveries)
+        with pytest.raises(UnavailableError, match="the workers have not stored"):
+            await increment(cluster.service)
+
+
+async def test_a_gap_does_not_hide_the_pins_that_the_cache_has(monkeypatch):
+    """The wait for the workers can overlook a write of a fast clock, but the write came after the loss."""
+    cluster = FakeCluster()
+    await accept_a_write(cluster.node(ahead_ms=5000))
+    cluster.cache.gap = "an earlier loss"
+    monkeypatch.setattr(QueueDrain, "wait", lambda _: asyncio.sleep(0))
+    assert await increment(cluster.service) == b"111"
 
 
 async def test_waits_for_a_write_that_returns_to_the_queue_after_the_probe():
