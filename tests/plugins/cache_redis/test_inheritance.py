@@ -96,6 +96,14 @@ class Servers:
 @pytest.fixture
 def servers(start_redis, make_settings, monkeypatch):
     monkeypatch.setattr(master_module, "WAIT_TIMEOUT_MS", 500)  # for a busy machine
+    check = master_module.Master.check
+
+    async def check_without_waiting(master):
+        """No other node uses the previous generation here, so spare each promotion the two seconds for those."""
+        await check(master)
+        master.usable_at = 0
+
+    monkeypatch.setattr(master_module.Master, "check", check_without_waiting)
     with ExitStack() as stack:
         yield Servers(start_redis, make_settings, stack)
 
@@ -280,7 +288,6 @@ async def test_no_replica_counts_while_a_sentinel_replaces_the_master():
     assert quorum.size == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["WAIT", "INFO"])
 async def test_a_server_that_forbids_a_command_works_but_vouches_for_nothing(servers, make_settings, command):
     """The doctor names the command."""
@@ -312,7 +319,6 @@ async def test_the_doctor_says_what_a_server_without_replicas_lacks(server, make
 # --- complete and incomplete inheritances ---
 
 
-@pytest.mark.slow
 async def test_a_promoted_replica_vouches_once_the_other_replica_follows_it(servers):
     """The gap gets a new id then, so that nodes look again. The canary grows up by itself."""
     master, promoted, other = await servers.start_replicated(2)
@@ -330,7 +336,6 @@ async def test_a_promoted_replica_vouches_once_the_other_replica_follows_it(serv
         assert (await read_page(cache)).gap != first_gap
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other_replica", ["follows", "is dead"])
 async def test_a_replica_that_was_behind_does_not_vouch(servers, other_replica, caplog):
     """It is promoted because of its priority, or because the replica that has the write is lost too."""
@@ -348,7 +353,6 @@ async def test_a_replica_that_was_behind_does_not_vouch(servers, other_replica, 
     assert caplog.text.count("may lack queued writes") == 1
 
 
-@pytest.mark.slow
 async def test_a_replica_that_catches_up_again_still_needs_a_follower(servers):
     """It has got as far as the notes from its absence, and misses the write after them."""
     master, returning, ahead = await servers.start_replicated(2)
@@ -368,7 +372,6 @@ async def test_a_replica_that_catches_up_again_still_needs_a_follower(servers):
         assert await read_inheritance(cache) == ({"key": ONE}, False)
 
 
-@pytest.mark.slow
 async def test_the_doctor_warns_of_a_small_replication_backlog(servers, make_settings):
     master, *_ = await servers.start_replicated(2)
     (finding,) = (await diagnose(make_settings(master))).findings
@@ -376,7 +379,6 @@ async def test_the_doctor_warns_of_a_small_replication_backlog(servers, make_set
     assert [finding.level for finding in (await diagnose(make_settings(master))).findings] == ["ok"]
 
 
-@pytest.mark.slow
 async def test_the_only_replica_in_sync_vouches_alone(servers, caplog):
     """The other replica hangs, before and after the failover."""
     master, promoted, hanging = await servers.start_replicated(2)
@@ -391,7 +393,6 @@ async def test_the_only_replica_in_sync_vouches_alone(servers, caplog):
     assert "may lack queued writes" not in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restarted", ["master", "replica"])
 async def test_a_server_that_has_loaded_a_snapshot_does_not_vouch(servers, restarted):
     """INFO shows the same replication ids as after a promotion."""
@@ -419,7 +420,6 @@ LOSSES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("moment", ["before", "after"])
 async def test_no_loss_is_taken_for_complete(servers, loss, moment):
@@ -440,7 +440,6 @@ async def test_no_loss_is_taken_for_complete(servers, loss, moment):
             assert is_complete == (loss == "nothing")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("doubt", "reason"),
     [("a process without WAIT", "may not use WAIT"), ("an open gap", "had a gap"), ("a long absence", "for minutes")],
@@ -465,7 +464,6 @@ async def test_a_promoted_replica_does_not_vouch_in_doubt(servers, caplog, doubt
     assert reason in caplog.text
 
 
-@pytest.mark.slow
 async def test_three_failovers_in_a_row_hand_over_all_pins(servers):
     """No gap is closed in between. The last master has served full syncs as the first one."""
     first, second, third = order = await servers.start_replicated(2)
@@ -487,7 +485,6 @@ async def test_three_failovers_in_a_row_hand_over_all_pins(servers):
             expected |= writes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("identity", "expected"),
     [
@@ -508,7 +505,6 @@ async def test_a_new_identity_of_the_store(servers, identity, expected):
         assert await read_inheritance(cache) == expected
 
 
-@pytest.mark.slow
 async def test_nothing_stays_of_an_ancestor(servers):
     """Refreshes cost no further call once its pins have ended. When the gap is closed, its last keys go."""
     master, replica = await servers.start_replicated(1)
