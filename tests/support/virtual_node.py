@@ -103,6 +103,12 @@ class VirtualNode:
         )
 
 
+def use_virtual_time_in_mirrors(monkeypatch):
+    """Let each read of a mirror check its age, and keep a pause of the machine from adding to that age."""
+    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvcore.client._mirrors.follower.time", SimpleNamespace(time=lambda: loop_ms() / 1000))
+
+
 def _build_entry(version, value, expires_at_ms):
     if value is None:
         return Entry(version)

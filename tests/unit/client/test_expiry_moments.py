@@ -12,7 +12,7 @@ from kvcore.client import Check, Put
 from kvcore.errors import ConditionFailedError
 from kvcore_store_memory import MemoryStore
 from tests.support.fakes import loop_ms
-from tests.support.virtual_node import VirtualNode
+from tests.support.virtual_node import VirtualNode, use_virtual_time_in_mirrors
 from tests.unit.http.test_change_moments import repeating
 from tests.unit.node.conftest import anyio_backend as anyio_backend  # virtual time
 
@@ -23,7 +23,7 @@ STOPPED = 3600.0
 @pytest.fixture(params=[None, 0.05, STOPPED], ids=["no queue", "queue", "stopped worker"])
 async def node(request, monkeypatch):
     """Yield a node whose store does not purge, and needs 20 ms before each snapshot."""
-    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
+    use_virtual_time_in_mirrors(monkeypatch)
     node = VirtualNode(worker_delay_s=request.param)
     node.store._now_ms = lambda: 0
 

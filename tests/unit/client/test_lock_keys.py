@@ -21,7 +21,7 @@ from kvcore.errors import (
     ValueTooLargeError,
 )
 from tests.support.fakes import loop_ms
-from tests.support.virtual_node import VirtualNode
+from tests.support.virtual_node import VirtualNode, use_virtual_time_in_mirrors
 from tests.unit.node.conftest import anyio_backend as anyio_backend  # virtual time
 
 TTL_S = 3
@@ -31,7 +31,7 @@ TTL_S = 3
 async def node(monkeypatch, request):
     """Yield a node. Waiters compare its expiries with the virtual time."""
     monkeypatch.setattr("kvcore.client._locks.state.time", SimpleNamespace(time=lambda: loop_ms() / 1000))
-    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
+    use_virtual_time_in_mirrors(monkeypatch)
     limits = {"limits__max_value_bytes": "100000", "limits__page_bytes": "200000"}
     async with VirtualNode(worker_delay_s=getattr(request, "param", None), **limits) as node:
         yield node

@@ -25,7 +25,7 @@ from kvcore.errors import (
 from kvcore.model import Entry, Mutation
 from tests.support.fake_node import problem
 from tests.support.fakes import loop_ms
-from tests.support.virtual_node import VirtualNode
+from tests.support.virtual_node import VirtualNode, use_virtual_time_in_mirrors
 from tests.unit.http.test_change_moments import repeating
 from tests.unit.node.conftest import anyio_backend as anyio_backend  # virtual time
 
@@ -42,8 +42,8 @@ class Device:
 
 @pytest.fixture
 async def node(monkeypatch, request):
-    """Yield a running node. Each read of a mirror checks its age, because the wall clock is not virtual."""
-    monkeypatch.setattr("kvcore.client._mirrors.mirror._CHECK_INTERVAL_S", 0)
+    """Yield a running node."""
+    use_virtual_time_in_mirrors(monkeypatch)
     async with VirtualNode(worker_delay_s=getattr(request, "param", None)) as node:
         yield node
 
