@@ -6,15 +6,19 @@ import signal
 import sys
 import sysconfig
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, singledispatch
 from importlib.metadata import entry_points
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import hypothesis
 import pytest
 import typer.main
+from hypothesis.configuration import set_hypothesis_home_dir
 
 from deploy.downloads import find_downloaded
+from kvcore import registry
 from kvcore.system import secret
 
 pytest_plugins = [
@@ -26,11 +30,15 @@ pytest_plugins = [
     "tests.support.short_suite",
 ]
 
-gc.set_threshold(10_000)  # as in a node; with the default, collections take a tenth of the unit tests' time
+gc.set_threshold(100_000)  # with the default, collections take a tenth of the unit tests' time
 
 # No test depends on the speed of the machine.
-hypothesis.settings.register_profile("kvcore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.register_profile(
+    "kvcore", database=None, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("kvcore")
+# Hypothesis parses all our modules for constants, and keeps them here. The current folder is a new one in each run.
+set_hypothesis_home_dir(Path(__file__).parent / ".test/hypothesis")
 
 
 def pytest_configure() -> None:
@@ -53,6 +61,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     # Hypothesis asks the collector who holds its own generator. That is a frozen dict, which the collector does
     # not report.
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> Iterator[None]:
+    """Keep later collections from scanning what a module leaves behind, such as its reports and its imports."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_keyboard_interrupt() -> None:
@@ -88,6 +104,19 @@ def _find_plugins_once() -> Iterator[None]:
     find = lru_cache(lambda group, path: entry_points(group=group))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kvcore.registry.entry_points", lambda group: find(group, tuple(sys.path)))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _check_plugins_once() -> Iterator[None]:
+    """Keep each node from checking the hooks of the same modules, which takes longer than the rest of its start."""
+    register = registry._register_alone  # noqa: SLF001 - a process does this only once
+    # A function of this file would appear in the errors of broken plugins, as the place of their fault.
+    register_alone = singledispatch(register)
+    register_alone.register(ModuleType, lru_cache(register))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(registry, "_register_alone", register_alone)
         yield
 
 

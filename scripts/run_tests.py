@@ -29,7 +29,7 @@ class Results:
     """The tests of one environment so far. The dictionaries are keyed by the id of a test."""
 
     selected: int = 0
-    deselected: int = 0
+    has_deselected: bool = False
     last_started: str = ""
     outcomes: dict[str, str] = field(default_factory=dict)
     skip_reasons: dict[str, str] = field(default_factory=dict)
@@ -120,7 +120,7 @@ def read_results(folder: Path) -> dict[str, Results]:
         *complete_lines, _ = file.read_text().split("\n")
         for record in map(json.loads, complete_lines):
             results.selected += record.get("selected", 0)
-            results.deselected += record.get("deselected", 0)
+            results.has_deselected |= bool(record.get("deselected"))
             results.last_started = record.get("started", results.last_started)
             if "outcome" in record:
                 results.outcomes[record["test"]] = record["outcome"]
@@ -135,10 +135,10 @@ def print_summary(verdicts: dict[str, str], environments: dict[str, Results]) ->
     """Print a line for each environment, each reason to skip, and each failed test."""
     print("\nSummary")
     for name in sorted(verdicts | environments):
-        print(f"  {name:13}{describe_environment(name, verdicts.get(name, 'FAIL'), environments.get(name))}")
+        print(f"  {name:17}{describe_environment(name, verdicts.get(name, 'FAIL'), environments.get(name))}")
 
-    if deselected := sum(results.deselected for results in environments.values()):
-        print(f"  {deselected} more tests were not selected. `./test.sh all` includes the slow tests.")
+    if any(results.has_deselected for results in environments.values()):
+        print("  Other tests were not selected. `./test.sh all` includes the slow tests.")
 
     reasons = Counter(reason for results in environments.values() for reason in results.skip_reasons.values())
     if reasons:

@@ -1,9 +1,22 @@
-"""Certificates for the plugins that connect with TLS."""
+"""Fixtures for the tests of several plugins."""
 
+from functools import lru_cache
 from pathlib import Path
 
 import pytest
 import trustme
+
+from kvcore.http import app
+
+_build_once = lru_cache(maxsize=4)(app._build_with_plugins)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _build_routes_once():
+    """An application is slow to build, so nodes with the same routes share it, as nodes without plugins do."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(app, "_build_with_plugins", lambda handlers: _build_once(tuple(handlers)))
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -8,12 +8,12 @@ import pytest
 
 from tests.project.test_documents import DOCUMENTS, ROOT, find_code_blocks
 
-CONFIGURATION = """
-[mypy]
-check_untyped_defs = true
-[mypy-fsspec.*,pyarrow.*]
-ignore_missing_imports = true
-"""
+# The examples run with the project's options, so that mypy can use its cache. This line then relaxes them, because an
+# example needs no annotations. It comes last, so that the numbers of the other lines stay.
+RELAXED = (
+    "\n# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, allow-untyped-decorators,"
+    " allow-any-generics, no-warn-return-any\n"
+)
 RESULTS = """
 from typing import Any, assert_type
 from kvcore.client import *
@@ -40,15 +40,14 @@ async def check(client: Client, other: AsyncClient) -> None:
 def test_the_examples_pass_mypy(tmp_path):
     """Each is checked alone, as a reader would paste it, and so are the bodies of functions without annotations."""
     (tmp_path / "results.py").write_text(RESULTS, encoding="utf-8")
-    (tmp_path / "mypy.ini").write_text(CONFIGURATION, encoding="utf-8")
     for name in DOCUMENTS:
         if not name.startswith("docs/reference/"):
             for number, code in enumerate(find_code_blocks("python", prefix=name)):
                 # An example that begins with the name of its file can be imported by the others.
                 named = re.match(r"# (\w+)(?:/__init__)?\.py\n", code)
                 module = named[1] if named else re.sub(r"\W", "_", name) + f"_{number}"
-                (tmp_path / f"{module}.py").write_text(code, encoding="utf-8")
+                (tmp_path / f"{module}.py").write_text(code + RELAXED, encoding="utf-8")
 
-    command = [sys.executable, "-m", "mypy", f"--cache-dir={ROOT / '.mypy_cache/examples'}", "."]
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "mypy", "--no-explicit-package-bases", *tmp_path.iterdir()]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

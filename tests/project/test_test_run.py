@@ -64,7 +64,7 @@ def test_a_run_is_isolated_and_ends_with_a_summary(project: Path) -> None:
     result = run_tests(project, "run-parallel", "-e", "unit,browser")
 
     assert result.returncode == 0, result.stdout
-    assert "browser      no test ran, 1 skipped" in result.stdout
+    assert "browser          no test ran, 1 skipped" in result.stdout
     assert "1  install a browser" in result.stdout
     assert "OK" not in result.stdout
     assert result.stdout.endswith("1 passed, 0 failed, 1 skipped\n")

@@ -13,7 +13,8 @@ from deploy.servers.ports import HOST, free_port
 from tests.support.fixtures import required, skip_or_fail
 
 TIMEOUT_MS: Final = 60_000
-_EXECUTABLES: Final = ("chromium", "chromium-browser", "google-chrome")
+_EXECUTABLES: Final = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The headless shell comes first, because it builds no window, and so needs half the CPU time."""
 _REMEDY: Final = "Debian: sudo apt install chromium; Ubuntu: install the .deb of Google Chrome, which needs no snap"
 _FLAGS: Final = (
     "--disable-background-networking",

@@ -15,6 +15,8 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         if timeout is None and not (ready := super().select(0)):
             raise RuntimeError("all tasks wait, and no timer is set")
         self.now += timeout or 0.0
+        if timeout == 0 and len(self.get_map()) == 1:  # only the loop's own pipe, so spare the system call
+            return []
         return super().select(0) if timeout is not None else ready
 
 

@@ -255,7 +255,8 @@ async def test_a_write_wakes_a_quiet_server_when_its_wait_is_over(servers, monke
         ask(master, "CONFIG", "RESETSTAT")
         replica.pause()
 
-        assert await pin(cache, {"key": TWO}) == [None]
+        for _ in range(3):  # by chance, the server's own timer can end one wait in time
+            assert await pin(cache, {"key": TWO}) == [None]
         await asyncio.gather(*current.pool._reclaiming)
         assert "cmdstat_ping" in ask(master, "INFO", "commandstats")
         assert await cache.read(["key"]) == [TWO]
