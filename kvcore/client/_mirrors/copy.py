@@ -5,6 +5,7 @@ part of a transaction.
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
@@ -188,12 +189,18 @@ class MirrorCopy:
         old = self._records.get(key)
         try:
             is_renewal = old is not None and old.error is None and have_same_content(old, record)
-            record.item = old.item if old and is_renewal else decode_or_default(key, value, self._type, None)
+            record.item = old.item if old and is_renewal else self._decode(key, value)
         except msgspec.DecodeError as error:
             record.error = type(error)(*error.args)  # without the traceback, whose frames hold a whole page
         except Exception as error:  # noqa: BLE001 - the application's class can raise anything
             record.error = msgspec.ValidationError(f"the value of {key!r} does not match the type: {error!r}")
         return record
+
+    def _decode(self, key: str, value: Value) -> Any:
+        # A first error may come from a signal handler, such as a time limit. It must not stay with a valid value.
+        with suppress(Exception):
+            return decode_or_default(key, value, self._type, None)
+        return decode_or_default(key, value, self._type, None)
 
 
 def _get_valid(record: Record | None) -> Record | None:

@@ -402,6 +402,25 @@ async def test_refresh_ends_if_the_mirror_cannot_catch_up(node):
             await asyncio.wait_for(mirror.refresh(), 70)
 
 
+async def test_an_error_from_a_signal_is_not_blamed_on_a_value(node, client):
+    """A time limit of Celery interrupts `refresh` while it decodes. The value is valid, and nobody writes it again."""
+    errors = [TimeoutError("soft time limit")]
+
+    @dataclass
+    class Interrupted:
+        name: str
+
+        def __post_init__(self):
+            if errors:
+                raise errors.pop()
+
+    async with client.mirror(type=Interrupted) as mirror:
+        await node.write({"key": b'{"name": "a"}'})
+        await mirror.refresh()
+        assert not errors
+        assert mirror["key"].name == "a"
+
+
 async def test_an_interrupted_refresh_loses_no_change(node, client, monkeypatch):
     """A signal handler raises in the middle of the commit."""
     mirror = await client.mirror(type=int)
