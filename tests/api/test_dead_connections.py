@@ -21,7 +21,7 @@ import pytest
 import trustme
 
 from deploy.servers.ports import free_port
-from kvcore.client import AsyncClient, Client, Retries
+from kvcore.client import AsyncClient, Client, Get, Retries, Value
 from kvcore.client._transport import with_aiohttp, with_sockets
 from kvcore.errors import LockTimeoutError
 from tests.support.fake_node import VERSION, problem_document
@@ -128,6 +128,10 @@ class Machine:
 
         status, media_type = (503, "application/problem+json") if self.problem else (200, "application/json")
         body = json.dumps(self.problem or self.address)
+        if request.startswith(b"post /batch"):
+            found = {"status": 200, "version": VERSION, "media_type": "application/json", "value": self.address}
+            result = {"status": 503, "problem": self.problem} if self.problem else found | {"expires_at": None}
+            status, media_type, body = 200, "application/json", json.dumps({"data": [result | {"key": "a"}]})
         head = f'HTTP/1.1 {status} -\r\netag: "{VERSION}"\r\nretry-after: {int(self._is_paced)}\r\n'
         head += f"content-type: {media_type}\r\ncontent-length: {len(body)}"
         sock.sendall(f"{head}\r\n\r\n{'' if request.startswith(b'head') else body}".encode())
@@ -156,6 +160,9 @@ class Site:
             self._stack.callback(machine.close)
         return self.machines
 
+    def build_ssl_context(self):
+        return ssl.create_default_context(cafile=self._ca_file)
+
     def count_connections(self):
         return sum(len(machine.connections) for machine in self.machines)
 
@@ -168,7 +175,7 @@ class Site:
 
     def _connect_python(self, tries):
         retries = Retries(tries=tries, try_timeout_s=TRY_TIMEOUT_S, initial_delay_s=0.001)
-        options = {"retries": retries, "ssl_context": ssl.create_default_context(cafile=self._ca_file)}
+        options = {"retries": retries, "ssl_context": self.build_ssl_context()}
         if self._kind == "sync":
             client = self._stack.enter_context(Client(self.url, **options))
             threads = self._stack.enter_context(ThreadPoolExecutor(POOL_SIZE))
@@ -280,6 +287,23 @@ def test_the_machines_fail_in_turn(site):
     for lost, other in [machines, machines[::-1], machines]:
         lost.is_hanging, other.is_hanging = True, False
         assert read("a") == [other.address]
+
+
+@only_python
+def test_a_batch_leaves_a_machine_that_is_cut_off(site, kind):
+    """A batch has the status 200, even if all its operations have failed."""
+    first, second = site.start(2)
+    first.isolate(is_paced=False)
+    options = {"retries": Retries(tries=2, max_delay_s=0.01), "ssl_context": site.build_ssl_context()}
+
+    async def read_async():
+        async with AsyncClient(site.url, **options) as client:
+            return await client.batch([Get("a")])
+
+    with Client(site.url, **options) as client:
+        (result,) = client.batch([Get("a")]) if kind == "sync" else asyncio.run(read_async())
+    assert isinstance(result, Value), result
+    assert result.json() == second.address
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import gzip
 import re
 import zlib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
@@ -11,6 +12,7 @@ import msgspec
 
 from kvcore.client._endpoint.endpoint import Endpoint
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
+from kvcore.wire.batch import BatchResults
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
@@ -130,16 +132,25 @@ def is_foreign_outage(response: ReceivedResponse) -> bool:
     return response.status in _OUTAGE_STATUSES and _find_problem(response) is None
 
 
-def may_be_local_outage(response: ReceivedResponse) -> bool:
+def may_be_local_outage(response: ReceivedResponse, target: str) -> bool:
     """Return True if a node cannot reach its servers, or a proxy its nodes.
 
     New connections would not shorten a failover, and their handshakes would add to an overload.
     """
-    if response.status < 502:
-        return False
+    if response.status >= 502:
+        problem = _find_problem(response)
+        return problem is None or _lacks_servers(problem)
 
-    problem = _find_problem(response)
-    return problem is None or (problem.type == "/problems/unavailable" and not problem.failover)
+    # A batch succeeds as a whole, and has the problems of its operations among its results.
+    if target.startswith("/batch") and b"/problems/unavailable" in response.body:
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            results = json_decoder(BatchResults).decode(response.body).data
+            return any(_lacks_servers(json_decoder(Problem).decode(each.problem)) for each in results if each.problem)
+    return False
+
+
+def _lacks_servers(problem: Problem) -> bool:
+    return problem.type == "/problems/unavailable" and not problem.failover
 
 
 def _find_problem(response: ReceivedResponse) -> Problem | None:

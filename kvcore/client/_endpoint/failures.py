@@ -63,21 +63,22 @@ class Failures:
         if generation == self.generation:
             self._failures.pop(address, None)
 
-    def record_silence(self, address: str, timeout_s: float, elapsed_s: float) -> None:
-        """Note that an attempt has timed out, or that its connection has broken."""
+    def record_silence(self, address: str, generation: int, timeout_s: float, elapsed_s: float) -> None:
+        """Note that an attempt of a `generation` has timed out, or that its connection has broken."""
         if timeout_s < _MIN_TIMEOUT_S:
             self._record_doubt(address)
             return
 
-        self.generation += 1
+        if generation == self.generation:  # otherwise the connections that were open beside it are gone already
+            self.generation += 1
         is_alive = monotonic() - self._responded_at.get(address, -math.inf) < min(_ALIVE_S, elapsed_s / 2)
         if not is_alive:
             self.avoid(address)
 
-    def record_interruption(self, address: str, elapsed_s: float) -> None:
+    def record_interruption(self, address: str, generation: int, elapsed_s: float) -> None:
         """Note that a caller has stopped waiting for a response, for example with `asyncio.timeout`."""
         if elapsed_s > _MIN_INTERRUPTION_S:
-            self.record_silence(address, elapsed_s, elapsed_s)
+            self.record_silence(address, generation, elapsed_s, elapsed_s)
 
     def avoid(self, address: str) -> None:
         """Let new connections try an address last."""

@@ -91,15 +91,15 @@ class AiohttpTransport:
                     content = decode_body(await response.read(), response.headers)
         except (aiohttp.ClientError, OSError, UnavailableError) as error:
             if call.expects_response_within(timeout_s):
-                self._failures.record_silence(_ADDRESS.get(), timeout_s, loop.time() - started_at)
+                self._failures.record_silence(_ADDRESS.get(), generation, timeout_s, loop.time() - started_at)
             raise error if isinstance(error, UnavailableError) else _translate_error(self._endpoint, error) from None
         except asyncio.CancelledError:
             if not call.is_long_poll:
-                self._failures.record_interruption(_ADDRESS.get(), loop.time() - started_at)
+                self._failures.record_interruption(_ADDRESS.get(), generation, loop.time() - started_at)
             raise
 
         received = ReceivedResponse(response.status, response.headers, content, self._endpoint)
-        self._failures.record_response(_ADDRESS.get(), generation, is_outage=may_be_local_outage(received))
+        self._failures.record_response(_ADDRESS.get(), generation, is_outage=may_be_local_outage(received, call.target))
         return received
 
     async def close(self) -> None:

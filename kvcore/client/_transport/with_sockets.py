@@ -88,15 +88,15 @@ class SocketTransport:
             elapsed_s = monotonic() - started_at
             if not isinstance(error, OSError):
                 if not call.is_long_poll:
-                    self._failures.record_interruption(connection.address, elapsed_s)
+                    self._failures.record_interruption(connection.address, connection.generation, elapsed_s)
                 raise
             if call.expects_response_within(timeout_s):
-                self._failures.record_silence(connection.address, timeout_s, elapsed_s)
+                self._failures.record_silence(connection.address, connection.generation, timeout_s, elapsed_s)
             raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from error
 
         received = ReceivedResponse(response.status, response.headers, body, self._endpoint)
         self._failures.record_response(
-            connection.address, connection.generation, is_outage=may_be_local_outage(received)
+            connection.address, connection.generation, is_outage=may_be_local_outage(received, call.target)
         )
         self._give_back(connection, is_reusable=response.keeps_connection)
         return received
@@ -166,7 +166,7 @@ class SocketTransport:
                 sock = start_tls(endpoint, sock, timeout_s)
         except (OSError, ValueError) as error:
             if address:  # the handshake has failed
-                self._failures.record_silence(address, timeout_s, elapsed_s=0)
+                self._failures.record_silence(address, self._failures.generation, timeout_s, elapsed_s=0)
             raise endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from error
         return _Connection(sock, address, self._failures.generation)
 

@@ -21,7 +21,7 @@ def choose(failures):
 def time_out(failures, address):
     for _ in range(100):
         failures_module.monotonic()
-    failures.record_silence(address, 10, 10)
+    failures.record_silence(address, failures.generation, 10, 10)
 
 
 def test_timeouts_of_healthy_machines_do_not_lead_back_to_one_that_hangs(failures):
@@ -40,14 +40,14 @@ def test_timeouts_of_healthy_machines_do_not_lead_back_to_one_that_hangs(failure
 def test_an_address_that_serves_other_requests_is_kept(failures):
     """The connections are still replaced, because a firewall may have forgotten the idle ones."""
     failures.record_response("A", failures.generation, is_outage=False)
-    failures.record_silence("A", 10, 10)
+    failures.record_silence("A", failures.generation, 10, 10)
     assert choose(failures) == "A"
     assert failures.generation == 1
 
 
 def test_an_address_that_breaks_a_connection_is_left_at_once(failures):
     failures.record_response("A", failures.generation, is_outage=False)
-    failures.record_silence("A", 10, 0.01)
+    failures.record_silence("A", failures.generation, 10, 0.01)
     assert choose(failures) == "B"
 
 
@@ -70,7 +70,7 @@ def test_each_address_gets_another_chance(failures, fail):
 def test_short_timeouts_rarely_empty_the_pool(failures):
     """A healthy node can miss the last milliseconds of a time budget."""
     for _ in range(10):
-        failures.record_silence("A", 0.002, 0.002)
+        failures.record_silence("A", failures.generation, 0.002, 0.002)
     assert failures.generation == 1
 
 
@@ -80,3 +80,10 @@ def test_a_late_success_does_not_lead_back_to_a_machine_that_is_cut_off(failures
     failures.record_response("A", generation, is_outage=True)
     failures.record_response("A", generation, is_outage=False)
     assert choose(failures) == "B"
+
+
+def test_requests_that_time_out_together_empty_the_pool_once(failures):
+    """Otherwise each of them would discard the connections that have replaced theirs."""
+    for _ in range(10):
+        failures.record_silence("A", 0, 10, 10)
+    assert failures.generation == 1
