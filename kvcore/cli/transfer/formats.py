@@ -127,7 +127,8 @@ class FormatChooser:
 
 def _find_database(members: Members, format_: Format | None) -> str:
     names = ("partition", "namespace") if format_ == "consul" else ("db", "database")
-    return "/".join(bytes(members[name]).decode(errors="replace").strip('"') for name in names if name in members)
+    texts = (bytes(members.get(name, b"null")).decode(errors="replace") for name in names)
+    return "/".join(text.strip('"') for text in texts if text != "null")
 
 
 def _resembles(members: Members) -> Format | None:

@@ -220,6 +220,11 @@ def test_entries_that_name_no_database_count_as_one_more(node, order):
     assert get_values(node) == {"a": b"0", "b": b"0"}
 
 
+def test_a_null_names_no_database(node):
+    assert run([{"key": "a", "value": 0, "db": None}, {"key": "b", "value": 0}]).exit_code == 0
+    assert get_values(node) == {"a": b"0", "b": b"0"}
+
+
 @pytest.mark.parametrize(("is_base64", "value"), [(True, b"tea"), (False, b'"dGVh"')])
 def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, value: bytes) -> None:
     """Cloudflare writes it."""
