@@ -36,7 +36,7 @@ from kvcore.backends.reports import Reports, SavedReport
 from kvcore.backends.status import PoolStats, ServerState, Status
 from kvcore.backends.store import MAX_READ_BYTES, KeyMetadata, Listing, PrefixFences, PurgeResult, ScanPage, Store
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
-from kvcore.errors import KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
+from kvcore.errors import DamagedStoreError, KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
 from kvcore.system.places import locate
 
@@ -61,7 +61,7 @@ class UnreadableEntry(Entry, frozen=True, gc=False):
 
     A store returns such an entry with `is_damaged` if it fails its checksum, with the label `@damaged:0` in front of
     the media type. No setting can bring a damaged value back, so a deletion does not insist on keeping it for an undo.
-    A wrapper sets `is_damaged` too if it knows that the value will never be readable again.
+    A wrapper's `decode` sets `is_damaged` too, by raising `DamagedStoreError`.
     """
 
     reason: str = ""
@@ -107,6 +107,10 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
 
         If this raises, the requests that need this value get `UnreadableValueError`, and nothing is changed. For a
         `KvcoreError`, clients see its message. For any other exception, they see only the name of its class.
+
+        Raise `DamagedStoreError` if no setting can make the value readable again. After any other error, the node
+        keeps the value for a node that can read it. So it refuses what would discard it, such as a write to a key with
+        a history.
         """
         raise NotImplementedError
 
@@ -148,7 +152,8 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             # The core recognises an unreadable value by its label, so add a label if the value has none.
             media_type = stored.media_type if label else f"@{self.name}:{len(stored.value)} {stored.media_type}"
             reason = self._explain(error, self.decode if label else self.check_unencoded)
-            return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, reason)
+            is_lost = isinstance(error, DamagedStoreError)
+            return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, reason, is_lost)
 
     def match_label(self, media_type: str) -> re.Match[str] | None:
         """Return this wrapper's label in a media type of `inner`, or None if it has not encoded the value."""
@@ -195,6 +200,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         if stored.startswith((_DAMAGED_RESULT, _UNDECODED_RESULT)):  # keep the reason that `inner` has given
             return stored
 
+        # Decode it as the value of an entry, whose label says whether this wrapper has encoded it.
         is_encoded = stored.startswith(self._result_label)
         entry = Entry(ZERO, stored.removeprefix(self._result_label), f"@{self.name}:0 " if is_encoded else "")
         decoded = self.decode_entry(f"\0{digest.hex()}", entry)

@@ -19,7 +19,7 @@ from kvcore.backends.operations import Patch
 from kvcore.backends.store import Store
 from kvcore.backends.wrapper import StoreWrapper, find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
 from kvcore.config import resolve_mapping
-from kvcore.errors import PluginError, UnreadableValueError, unwrap
+from kvcore.errors import DamagedStoreError, PluginError, UnreadableValueError, unwrap
 from kvcore.hookspecs import hookimpl
 from kvcore.model import JSON, Entry
 from kvcore.node.runtime import open_node, open_worker
@@ -186,3 +186,17 @@ async def test_a_node_with_the_wrapper_of_the_guide_fails_only_a_damaged_value()
         stored_bad, stored_good = await store.inner.get(["bad", "good"])
         assert stored_bad == damaged
         assert stored_good == Entry(ENTRY.version, zlib.compress(ENTRY.value or b""), f"@zlib:500 {JSON}")
+
+
+@pytest.mark.parametrize(
+    ("error", "is_damaged"), [(DamagedStoreError, True), (UnreadableValueError, False), (KeyError, False)]
+)
+def test_only_the_wrapper_can_say_that_a_value_is_lost(error, is_damaged):
+    """After any other error, a node with other settings may still read the value."""
+
+    class Failing(Compressed):
+        def decode(self, key, data, media_type):
+            raise error("it is corrupt")
+
+    wrapper = Failing(MemoryStore())
+    assert wrapper.decode_entry("key", wrapper.encode_entry("key", ENTRY)).is_damaged == is_damaged

@@ -122,8 +122,9 @@ def erase_from_result(data: bytes, text: str, *, is_prefix: bool) -> bytes | Non
     reason = explain_unreadable_result(data)
     if reason is not None:
         raise UnreadableValueError(
-            "the history is erased, but the saved results of idempotency keys may still have values, because one cannot"
-            f" be read: {reason}. Correct that and erase again, or wait a day until the purge has removed the results"
+            "the erasure is not complete: the saved results of idempotency keys and the files of the store may still have"
+            f" values, because a result cannot be read: {reason}. Correct that, or wait a day until the purge has removed"
+            " the result, and then erase again"
         )
 
     try:

@@ -18,13 +18,13 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
-from msgspec.structs import replace
 
 from kvcore.plugin import (
     RESERVED_PREFIX,
     TOKENS_ROW,
     ApplyResult,
     Commit,
+    DamagedStoreError,
     Entry,
     Mutation,
     Snapshot,
@@ -96,13 +96,15 @@ class EncryptedStore(StoreWrapper):
 
     def decode(self, key: str, data: bytes, media_type: str) -> bytes:
         if len(data) < self.max_growth_bytes or not data.startswith(FORMAT):
-            raise UnreadableValueError(_DAMAGED)
+            raise DamagedStoreError(_DAMAGED)
 
         keys = self._load_keys()
         key_id = read_key_id(data)
         if key_id not in keys:
+            # A missing key counts as lost only if the operator has named it. Otherwise a node with an outdated file
+            # would discard versions and deleted values that the other nodes can read.
             if LOST + key_id in keys:
-                raise UnreadableValueError(f"it needs the lost encryption key {key_id}: {_describe_removal(key)}")
+                raise DamagedStoreError(f"it needs the lost encryption key {key_id}: {_describe_removal(key)}")
             raise UnreadableValueError(
                 f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {SETTING}."
                 " If the key is lost, see the plugin's README"
@@ -112,20 +114,7 @@ class EncryptedStore(StoreWrapper):
         try:
             return cipher.decrypt(nonce, memoryview(data)[_HEADER_BYTES:], _associated_data(key, media_type))
         except InvalidTag:
-            raise UnreadableValueError(_DAMAGED) from None
-
-    def decode_entry(self, key: str, stored: Entry) -> Entry:
-        """Report a value as damaged if it is lost for good, so that it blocks no write, deletion or erasure.
-
-        A missing encryption key counts as lost only if the operator has named it. Otherwise a node with an outdated
-        file would discard versions and deleted values that the other nodes can read.
-        """
-        entry = super().decode_entry(key, stored)
-        if not isinstance(entry, UnreadableEntry) or not self.match_label(stored.media_type):
-            return entry
-
-        is_lost = entry.reason == _DAMAGED or LOST + self.get_key_id(stored) in self._load_keys()
-        return replace(entry, is_damaged=True) if is_lost else entry
+            raise DamagedStoreError(_DAMAGED) from None
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Also let an import replace a lost value of the same version, which `inner` takes for a repeat."""
