@@ -1,3 +1,33 @@
+# Tests a tag, and creates its release on GitHub. The jobs `pypi`, `npm` and `image` also publish it, but only if the
+# repository has their variable. They and the steps below have never run. The name `kvcore` is not reserved, so first
+# check that you can get it.
+#
+#   job and environment   publishes                                    variable           value
+#   pypi                  the wheel and the source distribution        PUBLISH_PYPI       true
+#   npm                   the TypeScript client                        PUBLISH_NPM        true
+#   image                 the image for x86-64, tagged by its version  PUBLISH_IMAGE_AS   HOST/OWNER/kvcore, in lower case
+#
+# The owner does this once for each registry:
+#
+# 1. In the repository's settings, create the environment, and allow it only for the tags `v*`. Add a required reviewer,
+#    because otherwise everybody who can push a tag can publish.
+# 2. Prepare the registry:
+#    * PyPI: In your account, under "Publishing", add a pending publisher with the project `kvcore`, your repository,
+#      the workflow `release.yml` and the environment `pypi`.
+#    * npm: Only an existing package can have a trusted publisher, so publish the first version yourself. Download the
+#      package from the GitHub release, and run `npm login` and `npm publish ./kvcore-VERSION.tgz`. Just before the next
+#      release, add a trusted publisher in the package's settings, with your repository, the workflow `release.yml` and
+#      the environment `npm`. Allow that publisher to run `npm publish`, and disallow tokens under "Publishing access".
+#    * The image: `HOST` must be the host of GitHub's container registry, because the job sends its GitHub token there.
+#      After the first upload, check in the package's settings that the image is public.
+# 3. Set the variable under "Secrets and variables", "Actions". It must belong to the repository, not to the
+#    environment.
+# 4. Make a release (docs/extend/releases.md), and approve the jobs. If a job fails, correct the settings, and run only
+#    that job again. PyPI and npm never accept the same file name or version twice, so a faulty package needs a new
+#    version.
+# 5. Install the published package on another machine. Only then change docs/start/install.md and the other pages to
+#    install by name, and remove `test_no_page_installs_kvcore_by_name`.
+
 name: Release
 
 on:

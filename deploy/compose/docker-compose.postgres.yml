@@ -39,7 +39,7 @@ services:
       default: {ipv4_address: "${KVCORE_NETWORK}.61"}
     # Wait for the script itself, because an existing volume can have /config/ready before `setup` has added the script.
     entrypoint: [sh, -c, 'until [ -e "$$1" ]; do sleep 1; done; exec sh "$$@"', wait, /config/scripts/postgresql.sh]
-    command: [postgres, -c, max_connections=200] # 8 connections for each node and worker
+    command: [postgres, -c, max_connections=200] # 9 connections for each node and worker
     volumes: ["config:/config:ro", "database-secrets:/run/secrets:ro", "postgresql:/var/lib/postgresql"]
     shm_size: 128m
     mem_limit: 1g
