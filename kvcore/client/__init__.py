@@ -11,8 +11,6 @@
 Errors are those of `kvcore.errors`.
 """
 
-import sys
-
 from kvcore.client._calls.batch_operations import (
     Check,
     Delete,
@@ -34,7 +32,7 @@ from kvcore.client._memoize.decorator import Memoized
 from kvcore.client._mirrors.mirror import AsyncMirror, Mirror
 from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._operations.admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
-from kvcore.client._values.stored_names import STORED_MODULE_NAMES
+from kvcore.client._values.stored_names import apply_stored_names
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import (
     Backend,
@@ -130,5 +128,4 @@ __all__ = (
     "Written",
 )
 
-# `pickle` finds the module of a stored object here.
-sys.modules.update({stored: sys.modules[name] for name, stored in STORED_MODULE_NAMES.items()})
+apply_stored_names(globals()[name] for name in __all__)

@@ -107,6 +107,7 @@ def test_the_classes_of_the_client_keep_their_stored_names():
     )
     classes = pickle.loads(stored)  # noqa: S301 - the test's own data
     assert classes == [client.Get, client.Retries, client.RestoreOutcome, client.NearCacheStats]
+    assert pickle.dumps(classes, 0) == stored
 
 
 def test_a_store_keeps_its_identity() -> None:

@@ -22,7 +22,6 @@ from types import CodeType, MappingProxyType
 from typing import Any, Final
 
 from kvcore.client._values.state import DICT_TYPES, get_state
-from kvcore.client._values.stored_names import STORED_MODULE_NAMES
 from kvcore.wire.records import SCALAR_TYPES, is_model_class
 
 VARIANT_SEPARATOR: Final = "."
@@ -150,8 +149,7 @@ def _describe_class(class_: type) -> str:
 
     if found is not origin and origin is not MappingProxyType:
         raise TypeError(f"{class_.__name__} cannot be part of a key, because it is not a global class of that name")
-    module_name = STORED_MODULE_NAMES.get(origin.__module__) or _get_import_name(origin.__module__)
-    return f"{module_name}.{class_.__qualname__}"
+    return f"{_get_import_name(origin.__module__)}.{class_.__qualname__}"
 
 
 def _get_import_name(module_name: str | None) -> str | None:

@@ -6,6 +6,7 @@
 import msgspec
 
 
+# This class is here so that the name of its module stays: see `_values.stored_names`.
 class NearCacheStats(msgspec.Struct, frozen=True, kw_only=True):
     """The near cache of this process.
 
