@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from kvcore.backends.cache import CachePage
 from kvcore.backends.key_range import KeyRange
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError
 from kvcore.model import Mutation
 from kvcore.node.cache.pins import CachePins, PinReader
 from kvcore.node.tiers.batcher import BatcherFullError
@@ -129,10 +129,13 @@ class GapCloser:
         await self._keep_trying(self._drain.wait)
 
     async def _wait_with_inheritance(self) -> None:
-        if self._inherited is not None and await self._keep_trying(self._inherited.store_all):
-            await self._keep_trying(self._inherited.drain.wait)
-        else:
-            await asyncio.Future()  # without a complete inheritance, only the other proof can succeed
+        try:
+            if self._inherited is not None and await self._keep_trying(self._inherited.store_all):
+                await self._keep_trying(self._inherited.drain.wait)
+                return
+        except Exception:  # this must not end the other proof too
+            logger.exception("unexpected error while storing the inherited pins, so requests wait for all workers")
+        await asyncio.Future()  # only the other proof can succeed now
 
     async def _rest(self) -> None:
         """Note that the store lacks nothing from before the last gap, and pause."""
@@ -154,7 +157,7 @@ class GapCloser:
         while True:
             try:
                 return await call()
-            except UnavailableError as error:
+            except KvcoreError as error:
                 logger.debug("cannot close a gap of the cache yet: %s", error)
                 self._started.set()
                 await asyncio.sleep(_CHECK_INTERVAL_S)  # a failing server needs time to recover
@@ -162,7 +165,10 @@ class GapCloser:
 
 async def _run_until_first_ends(*coroutines: Coroutine[Any, Any, None]) -> None:
     async with asyncio.TaskGroup() as group:
-        await asyncio.wait([group.create_task(each) for each in coroutines], return_when=asyncio.FIRST_COMPLETED)
+        tasks = [group.create_task(each) for each in coroutines]
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if any(task.cancelled() for task in ended):  # a task group ignores that, but it must not count as a proof
+            raise RuntimeError("a step was cancelled while it closed a gap")
         group.cancel()
 
 

@@ -37,15 +37,17 @@ from kvcore_cache_redis.settings import Address
 class GapState(Enum):
     """What a generation knows about its pins and about those of its ancestors. `lua/gap.lua` keeps it in the index.
 
-    | state    | it begins when                                      | nodes close the gap after waiting for       |
-    | -------- | --------------------------------------------------- | ------------------------------------------- |
-    | unmarked | a generation begins, or Redis loses the index       | the next state: only the scripts see this   |
-    | lost     | pinned.lua finds no mark, or misses a pinned entry  | all workers                                 |
-    | unproven | a promoted replica meets conditions 1 and 2 above   | all workers, unless it becomes `complete`   |
-    | complete | it meets 3 too, or the database alone fails over    | the inherited pins, and workers that reply  |
-    | closed   | a node closes the gap                               | nothing: the cache has all accepted writes  |
+    | state    | it begins when                                          | nodes close the gap after waiting for      |
+    | -------- | ------------------------------------------------------- | ------------------------------------------ |
+    | unmarked | Redis loses the index, or begins a generation for which | (only the scripts see this state, because  |
+    |          | neither of the next two rows holds                      | pinned.lua turns it into `lost`)           |
+    | unproven | a promoted replica meets the conditions 1 and 2 above   | all workers, unless it becomes `complete`  |
+    | complete | it meets condition 3 too                                | the inherited pins, and workers that reply |
+    | lost     | pinned.lua finds no mark, or misses a pinned entry      | all workers                                |
+    | closed   | a node closes the gap                                   | (the cache has all accepted writes)        |
 
-    A gap gets a new id with each change of its state, and with each further loss.
+    If only the database fails over, `closed` becomes `complete`, and an open gap keeps its state. A `complete` gap
+    counts only while no ancestor is `lost`. A gap gets a new id with each change of state, and with each further loss.
     """
 
     LOST = b"lost"

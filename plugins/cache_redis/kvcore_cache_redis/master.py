@@ -431,6 +431,7 @@ class Master:
 
         # Once this node has waited out a new generation, tell the script, which then stops calling it new.
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
+        # The last key is the canary of `inheritance`. All releases must agree on its name.
         keys = (*self._generation_keys, f"{self.namespace}.replicas", f"{self.namespace}.check")
         command: list[Argument] = ["EVAL", _GENERATION.text, len(keys), *keys, self.namespace]
         command += (f"{self.address.host}:{self.address.port}", int(self._may_wait), self._followers)

@@ -10,6 +10,8 @@ from kvcore.backends.cache import CachePage, Inheritance
 from kvcore.backends.capabilities import Capability
 from kvcore.errors import UnavailableError
 from kvcore.http.problems import problem_response
+from kvcore.node.writes.drain import QueueDrain
+from kvcore.node.writes.gaps import InheritedPins
 from tests.support.fake_cluster import FakeCluster, write_status
 from tests.support.fakes import FakeCache, FakeQueue
 from tests.unit.node.test_backlog import accept_a_write, increment, running_backlog
@@ -156,6 +158,31 @@ async def test_the_pins_stay_until_the_store_takes_them(cluster):
         cluster.heal()
         await asyncio.sleep(2)
         assert await increment(cluster.service) == b"111"
+
+
+async def test_a_cancelled_wait_is_no_proof(cluster, monkeypatch):
+    """The task crashes instead, and is then restarted."""
+
+    async def wait(_):
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(QueueDrain, "wait", wait)
+    cluster.cache.fail_over(is_complete=False)
+    with pytest.raises(ExceptionGroup):
+        await asyncio.wait_for(cluster.service.batch.backlog.run(), 5)
+    assert cluster.cache.gap
+
+
+async def test_the_workers_close_a_gap_whose_inheritance_cannot_be_stored(cluster, monkeypatch):
+    async def store_all(_):
+        raise RuntimeError("a bug")
+
+    monkeypatch.setattr(InheritedPins, "store_all", store_all)
+    monkeypatch.setattr(QueueWithLostWorker, "write_stats", FakeQueue.write_stats)  # all workers reply
+    cluster.cache.fail_over()
+    async with running(cluster.node()), cluster.run_worker():
+        await asyncio.sleep(1)
+        assert not cluster.cache.gap
 
 
 async def test_a_write_whose_pin_no_replica_has_needs_the_store(cluster):
