@@ -39,7 +39,7 @@ esac
 
 # Choose what this run needs: groups of deploy/downloads.toml, and EXECUTABLE:DEBIAN_PACKAGE.
 downloads=servers
-programs="chromium-headless-shell:chromium-headless-shell curl:curl wget:wget shasum:perl openssl:openssl zstd:zstd"
+programs="chromium:chromium chromium-headless-shell:chromium-headless-shell curl:curl wget:wget shasum:perl openssl:openssl zstd:zstd"
 programs="$programs ${CI:+npm:npm}" # elsewhere, the short run can skip the tests of the console's editor
 case "$* " in
 "run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
