@@ -42,9 +42,11 @@ const found = addresses.map((address) => ({ address, family: 4 }));
 dns.lookup = (name, options, done) => (options.all ? done(null, found) : done(null, addresses[0], 4));
 
 // A client for each call, as in a handler of Next.js.
-const connect = () => new Client(url, { retries: { tries, tryTimeoutMs, initialDelayMs: 1 } });
+const connect = (tryTimeoutMs) => new Client(url, { retries: { tries, tryTimeoutMs, initialDelayMs: 1 } });
 for await (const line of createInterface({ input: process.stdin })) {
-  const read = (key) => connect().get(key).then((value) => value.json(), (error) => error.message);
+  // On a busy machine, the first reads need longer than a timeout, because they load `fetch` and TLS.
+  const get = (key) => connect(key.endsWith("first") ? 20_000 : tryTimeoutMs).get(key);
+  const read = (key) => get(key).then((value) => value.json(), (error) => error.message);
   console.log(JSON.stringify(await Promise.all(JSON.parse(line).map(read))));
 }
 """
@@ -170,7 +172,7 @@ class Site:
         """Return a function that reads keys at once, and returns the address that has served each, or the error."""
         read = self._connect_typescript(tries) if self._kind == "typescript" else self._connect_python(tries)
         if is_warm:
-            assert set(read(*(f"together{number}" for number in range(POOL_SIZE)))) <= set(ADDRESSES)
+            assert set(read(*(f"together{number}first" for number in range(POOL_SIZE)))) <= set(ADDRESSES)
         return read
 
     def _connect_python(self, tries):

@@ -159,7 +159,11 @@ def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_p
         assert "kvctl token reset" in run(node, "token list", exit_code=1)
         run(node, "token reset --yes")
         run(node, "token create shop --scope read")
-        assert json.loads(node.get("/health")[1])["status"] == "healthy"
+
+        # The row in which the store remembers the old key is damaged too, and no request replaces it.
+        assert json.loads(node.get("/health")[1])["status"] == "degraded"
+        run(node, "encryption rewrite")
+        wait_until(lambda: json.loads(node.get("/health")[1])["status"] == "healthy", timeout_s=30, what="health")
 
 
 @pytest.mark.slow
