@@ -222,7 +222,12 @@ def test_save_anyway_is_undone(draft: Console, client: Client, key: str, is_chan
     if is_changed:
         client.put(key, "later", ack="stored")
     draft.press("Undo")
-    expect(draft.result).to_contain_text("Restored")
+    if is_changed:
+        expect(draft.page.get_by_role("alert").filter(has_text="has not restored")).to_contain_text(
+            "It has changed again."
+        )
+    else:
+        expect(draft.result).to_have_text("Restored 1 key.")
     assert get_text(client, key) == ('"later"' if is_changed else '"theirs"')
 
 
