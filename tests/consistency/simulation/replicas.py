@@ -12,6 +12,8 @@ from kvcore.backends.capabilities import Capability
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_cache_redis.inheritance import merge_pages
 
+_COMPLETE = "complete"
+
 
 class ReplicatedCache(MemoryCache, Inheritance):
     """The master. It stays the same object in a failover, so that the links to it do too.
@@ -59,7 +61,9 @@ class ReplicatedCache(MemoryCache, Inheritance):
         if not (self._gap and self._ancestors):
             return [CachePage({}, gap=self._gap)] * len(ranges)
         by_ancestor = [await ancestor.pinned(ranges) for ancestor in self._ancestors]
-        return [merge_pages(self._gap, pages) for pages in zip(*by_ancestor, strict=False)]
+        are_whole = all(not pages[0].gap or pages[0].gap.startswith(_COMPLETE) for pages in by_ancestor)
+        gap = "" if are_whole and self._gap.startswith(_COMPLETE) else self._gap
+        return [merge_pages(pages, gap) for pages in zip(*by_ancestor, strict=False)]
 
     def take_snapshot(self):
         """Return a copy of the pins, the gap and the ancestors."""
@@ -79,5 +83,5 @@ class ReplicatedCache(MemoryCache, Inheritance):
         self._bytes = self._pinned_bytes = 0
         self._checkpoint = ""
         self._ancestors = [previous, *(previous._ancestors if previous._gap else ())]
-        self._gap = f"{'inherited all' if is_complete else 'restarted'} {next(self._names)}"
+        self._gap = f"{_COMPLETE if is_complete else 'restarted'} {next(self._names)}"
         self._replica = self.take_snapshot()

@@ -823,13 +823,17 @@ async def _main[C: SimulatedCluster](
 
 @contextmanager
 def _capture_errors(violations: list[str]) -> Iterator[None]:
-    """Count logged errors as violations: the core survives its own bugs, and only logs them."""
+    """Count logged errors as violations: the core survives its own bugs, and only logs them.
+
+    The event loop logs the bugs of the simulated servers, which would otherwise look like lost requests.
+    """
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             violations.append(self.format(record))
 
-    with patch.multiple(logging.getLogger("kvcore"), handlers=[Handler(logging.ERROR)], propagate=False):
+    capture = partial(patch.multiple, handlers=[Handler(logging.ERROR)], propagate=False)
+    with capture(logging.getLogger("kvcore")), capture(logging.getLogger("asyncio")):
         yield
 
 

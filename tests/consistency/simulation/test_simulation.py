@@ -190,8 +190,24 @@ def test_with_a_node_that_relies_on_an_unreplicated_pin(monkeypatch):
     assert_checker_fails(monkeypatch, ["lost worker", "promotion", "cut replica"], ["accepted", *["no-cache"] * 4])
 
 
+@pytest.fixture
+def _evicting_replica():
+    """Let each replica lose its pins before it is promoted. Random evictions hit that moment in few seeds."""
+    promote = ReplicatedCache.promote_replica
+
+    def evict_and_promote(cache):
+        cache._replica._pinned.clear()
+        cache._replica._gap = "evicted"
+        promote(cache)
+
+    with pytest.MonkeyPatch.context() as patch:  # it stays when the planted bug is undone
+        patch.setattr(ReplicatedCache, "promote_replica", evict_and_promote)
+        yield
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("faults", [["old snapshot"], ["promotion", "eviction"]])
+@pytest.mark.usefixtures("_evicting_replica")
+@pytest.mark.parametrize("faults", [["old snapshot"], ["promotion"]])
 def test_with_an_incomplete_inheritance_taken_for_complete(monkeypatch, faults):
     """The checker fails if a node ignores a silent worker although the cache has lost pins."""
     store_all = InheritedPins.store_all
