@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 __all__ = ("__version__",)

@@ -41,7 +41,7 @@ COPY deploy /deploy
 RUN chmod -R a+rX,go-w /deploy
 
 FROM ${PYTHON_IMAGE} AS image
-ARG VERSION=0.8.0
+ARG VERSION=0.9.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvcore" \
     org.opencontainers.image.description="A key-value service with a REST API over a cache, a write queue and a store" \

@@ -11,4 +11,4 @@ patches:
   - path: pod.yaml
     target: {kind: Deployment|Job}
 images:
-  - {name: kvcore, newTag: 0.8.0}
+  - {name: kvcore, newTag: 0.9.0}

@@ -21,4 +21,4 @@ secretGenerator:
   - name: kvcore-backup
     files: [secrets/backup-token]
 images:
-  - {name: kvcore, newName: registry.example.com/kvcore, newTag: 0.8.0}
+  - {name: kvcore, newName: registry.example.com/kvcore, newTag: 0.9.0}
