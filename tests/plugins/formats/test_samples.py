@@ -266,6 +266,21 @@ def test_the_sqlite_database_remembers_its_queue(release: Path, open_node: OpenN
         pass
 
 
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.9.0") :], indirect=True)
+def test_the_sqlite_database_remembers_its_key(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
+    """Once the newest values have another key, only the row of the earlier writer shows that its key is needed."""
+    store = _sqlite_store(_unpack(release / "sqlite.db.gz", tmp_path))
+    old_keys, key = _encryption(release)["store_encryption"]["keys"], new_key()
+    with open_node(store, plugins={"store_encryption": {"keys": f"{key} {old_keys}"}}) as url, Client(url) as client:
+        client.put_many({f"new/{number}": number for number in range(20)})
+
+    with (
+        pytest.raises(SettingsError, match="encrypted with the key"),
+        open_node(store, plugins={"store_encryption": {"keys": f"{key} plaintext"}}),
+    ):
+        pass
+
+
 def test_only_encrypted_values_need_the_key(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
     """A node that has given up encryption reads the plain values, and never returns ciphertext as a value."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
