@@ -200,6 +200,10 @@ def _parse_other_object(members: Members, media_type: str, now_s: float, format_
 
     lower = _to_lower_case(members)  # the API of Consul writes "Key", not "key"
     is_marked = format_ == "consul" and not _ENCODING_MEMBERS.isdisjoint(lower)
+    if is_marked and bytes(lower.get("base64", b"")) == b"false":
+        raise RequestError(
+            "the member 'base64' is false, but Consul's values are base64. Remove it, or use --format plain"
+        )
     if format_ == "plain" or is_marked or "key" not in lower:
         return _apply_other_members(_take_item(members, media_type), members, now_s)
 

@@ -75,13 +75,19 @@ class FormatChooser:
             raise SettingsError(f"no entry is from that database. The file has {self._list_databases()}")
 
     def _inspect(self, first: list[Record]) -> None:
-        """Find out which program has written the file, and refuse keys of etcd without values."""
+        """Find out which program has written the file, and refuse a wrong format or keys of etcd without values."""
         entries = [read_members(record.text) for record in first]
         if self._source.form == "etcd":
             self._writer = "etcd"
         elif self._source.form == "array" and first and _resembles(entries[0]) == "consul":
             is_from_api = "lockindex" in entries[0]
             self._writer = "consul" if is_from_api or first[0].text.startswith(_CONSUL_START) else None
+
+        other = "etcd" if self._format == "consul" else "consul"
+        if self._format in ("consul", "etcd") and other in map(_resembles, entries):
+            raise SettingsError(
+                f"the entries have members of another program than {self._format}. Use --format {other}"
+            )
 
         # etcd leaves out an empty value, so a single entry looks the same with and without --keys-only.
         values = [bytes(members.get("value", b"null")) for members in entries if "key" in members]

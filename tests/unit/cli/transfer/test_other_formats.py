@@ -233,6 +233,22 @@ def test_the_member_base64_settles_the_doubt(node: MemoryNode, is_base64: bool, 
 
 
 @pytest.mark.parametrize(
+    ("document", "format_", "cause"),
+    [
+        ([CONSUL[0] | {"base64": False}], "consul", "'base64'"),
+        (ETCD, "consul", "--format etcd"),
+        (ETCD["kvs"], "consul", "--format etcd"),
+        ([CONSUL[0] | {"key": "YQ=="}], "etcd", "--format consul"),
+    ],
+)
+def test_a_named_format_that_contradicts_the_file_writes_nothing(node, document, format_, cause):
+    result = run(document, "--format", format_)
+    assert result.exit_code != 0
+    assert cause in result.stderr
+    assert get_values(node) == {}
+
+
+@pytest.mark.parametrize(
     "text",
     [
         json.dumps([{"key": "a", "flags": 0, "value": "test"}], indent="\t"),
