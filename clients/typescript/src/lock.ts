@@ -354,7 +354,12 @@ export class LockState implements Lock {
     try {
       await this.#keys.delete(this.#transactWithin(this.#limitTo(this.#lostAt), undefined));
     } catch (error) {
-      if (error instanceof ConditionFailedError && this.#stopped.signal.aborted) this.#lose(KEY_CHANGED);
+      if (error instanceof ConditionFailedError) {
+        if (this.#stopped.signal.aborted) this.#lose(KEY_CHANGED);
+      } else if (this.fencingToken && !this.#lost.signal.aborted) {
+        const name = JSON.stringify(this.#name);
+        console.warn(`kvcore: The lock ${name} may stay until it expires, because its release failed: ${error}`);
+      }
     }
   }
 

@@ -390,10 +390,15 @@ class LockState:
 
         try:
             yield from self._keys.delete(self._transact_until(self._lost_at))
-        except KvcoreError as error:
+        except ConditionFailedError:
             # A failed check after the block shows that the holder has lost the lock without noticing.
-            if isinstance(error, ConditionFailedError) and self.has_block_ended:
+            if self.has_block_ended:
                 self.loss_reason = self.loss_reason or _KEY_CHANGED
+        except KvcoreError as error:
+            if self.fencing_token and not self.loss_reason:
+                _logger.warning(
+                    "The lock %r may stay until it expires, because its release failed: %s", self.name, error
+                )
 
     # ------------------------------------------------------------------------------------------------------------------
 

@@ -51,6 +51,15 @@ test("a waiter warns only of a key without an expiry", async () => {
   warn.mockRestore();
 });
 
+test("a failed release gives a warning, and the result of the work", async () => {
+  const name = newKey();
+  const proxy = await startProxy([pass, refuse(503, "unavailable")], { retries: { tries: 1 } });
+  const warn = vi.spyOn(console, "warn").mockImplementation(() => {});
+  expect(await proxy.client.lock(name, () => "done")).toBe("done");
+  expect(warn.mock.calls).toEqual([[expect.stringContaining(`"${name}" may stay until it expires`)]]);
+  warn.mockRestore();
+});
+
 test("renewals outlast the TTL, despite a failed one and a busy client", async () => {
   const name = newKey();
   const proxy = await startProxy([pass, ...Array(64).fill(hang), lose]);

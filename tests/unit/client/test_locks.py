@@ -75,6 +75,15 @@ async def test_a_lock_is_renewed_after_each_sixth_of_its_ttl(node: FakeNode, cli
     assert release == [check, {"op": "delete", "key": "k", "if_match": "f" * 24}]
 
 
+@pytest.mark.parametrize(("response", "warnings"), [(COMMITTED, 0), (DOWN, 1), (problem(403, "forbidden"), 1)])
+async def test_a_failed_release_is_logged(node, client, caplog, response, warnings):
+    """Otherwise nothing explains why the others wait although the block has ended."""
+    node.respond_with(COMMITTED, response)
+    async with client.lock("k"):
+        pass
+    assert caplog.text.count("The lock 'k' may stay until it expires") == warnings
+
+
 async def test_a_lock_survives_a_short_outage(node: FakeNode, client: AsyncClient) -> None:
     """A failed renewal is soon repeated. A release that fails leaves the key to expire."""
     node.respond_with(COMMITTED, *[DOWN] * 5, COMMITTED)
