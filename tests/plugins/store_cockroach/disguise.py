@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvcore_store_cockroach import frozen
 from kvcore_store_cockroach.connection import Connection, Server
 
 SUBSTITUTIONS = {
@@ -31,5 +30,4 @@ def disguise_as_cockroachdb() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Server, "parse", lambda _: Server("CockroachDB", (25, 4)))
         patch.setattr(Connection, "execute", substitute)
-        patch.setattr(frozen, "_TIMES_EACH_STATEMENT", None)  # PostgreSQL lacks that timeout, so the plugin stands in
         yield

@@ -24,7 +24,7 @@ from kvcore.model import ZERO
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
-from kvcore_store_cockroach import CockroachSettings, pool, schema, sql
+from kvcore_store_cockroach import CockroachSettings, frozen, pool, schema, sql
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
@@ -94,6 +94,19 @@ class TestDialect(test_conformance.TestPgwireStore):
         See https://www.postgresql.org/docs/current/transaction-iso.html#XACT-SERIALIZABLE.
         """
         monkeypatch.setattr(pool, "_MAX_ATTEMPTS", 100)
+
+    async def test_a_frozen_transaction_does_not_block_other_nodes(self, open_relayed, store, prefix, monkeypatch):
+        """PostgreSQL has no timeout within a pipeline, so the plugin's `frozen` stands in for that of CockroachDB."""
+
+        async def connect_as_postgresql(*arguments):
+            connection = await connect(*arguments)
+            connection.server = Server("PostgreSQL", ())  # only this dialect has end_frozen.sql
+            return connection
+
+        monkeypatch.setattr(frozen, "connect", connect_as_postgresql)
+        monkeypatch.setattr(frozen, "_TIMES_EACH_STATEMENT", None)
+        monkeypatch.setattr(frozen, "_SLOW_S", 0.05)  # in this dialect, a wait for a lock ends after 0.25 s
+        await super().test_a_frozen_transaction_does_not_block_other_nodes(open_relayed, store, prefix)
 
 
 @pytest.mark.slow
