@@ -1333,7 +1333,7 @@ FACTORIES: dict[type[Any], BackendFactory[Any]] = {Cache: CACHE, Queue: QUEUE, S
 SUITE = """
 class Test{name}({kind}Conformance):
     factory = sys.modules[{module!r}].build_factory({name!r})
-    timeout_s = 0.3
+    timeout_s = {timeout_s}
 
 sys.modules[{module!r}].hide_other_tests(Test{name})
 """
@@ -1371,10 +1371,16 @@ def hide_other_tests(suite: type[Any]) -> None:
                 setattr(suite, name, None)
 
 
-def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *options: str) -> pytest.RunResult:
-    """Run the conformance suites of backends in one session, without this repository's configuration."""
+def run_suites(
+    pytester: pytest.Pytester, backends: Iterable[type[Any]], *options: str, timeout_s: float = 0.3
+) -> pytest.RunResult:
+    """Run the conformance suites of backends in one session, without this repository's configuration.
+
+    The short `timeout_s` spares the wait for a broken backend. A correct one needs longer on a busy machine.
+    """
     suites = [
-        SUITE.format(name=backend.__name__, kind=contract_of(backend).__name__, module=__name__) for backend in backends
+        SUITE.format(name=backend.__name__, kind=contract_of(backend).__name__, module=__name__, timeout_s=timeout_s)
+        for backend in backends
     ]
     pytester.makepyfile(test_suites="import sys\nfrom kvcore.testing import *\n" + "".join(suites))
     with pytest.MonkeyPatch.context() as patch:
@@ -1416,7 +1422,7 @@ def test_correct_backends_pass(pytester: pytest.Pytester) -> None:
     """The suites need no pytest configuration and no optional fixture."""
     # Hypothesis keeps the outer pytest from rewriting it, and the inner pytest warns of that.
     filters = "-W", "error", "-W", "ignore:Module already imported so cannot be rewritten; hypothesis"
-    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults, _HasTheLowestLimits], *filters)
+    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults, _HasTheLowestLimits], *filters, timeout_s=10)
     assert set(results.parseoutcomes()) == {"passed", "skipped"}
 
 
