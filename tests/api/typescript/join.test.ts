@@ -3,6 +3,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
 import { once } from "node:events";
+import { setImmediate } from "node:timers";
 import { Client, type ClientOptions, KvcoreError, Value } from "kvcore";
 import { KeyvStore } from "kvcore/keyv";
 import { describe, expect, onTestFinished, test, vi } from "vitest";
