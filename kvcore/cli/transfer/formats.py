@@ -83,7 +83,7 @@ class FormatChooser:
             is_from_api = "lockindex" in entries[0]
             self._writer = "consul" if is_from_api or first[0].text.startswith(_CONSUL_START) else None
 
-        other = "etcd" if self._format == "consul" else "consul"
+        other: Format = "etcd" if self._format == "consul" else "consul"
         if self._format in ("consul", "etcd") and other in map(_resembles, entries):
             raise SettingsError(
                 f"the entries have members of another program than {self._format}. Use --format {other}"
