@@ -17,7 +17,6 @@ from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client, Lock, Put
 from kvcore.contrib.django import KvcoreCache
-from kvcore.errors import UnavailableError
 from tests.support.fake_node import FakeTransport
 from tests.support.intercepting_proxy import Forward, intercepting_proxy
 from tests.support.kvctl import kvctl
@@ -290,20 +289,6 @@ def test_renewals_keep_no_copies_of_a_session(tmp_path: Path, kind: str) -> None
         should_lose.set()
         assert renew() == (data[::-1] if kind == "recipe" else True)
     assert database.stat().st_size < 20 * len(data)
-
-
-def test_a_leader_keeps_its_lock_if_its_work_meets_an_outage(embedded):
-    """A release would fail too, and then nobody would lead until the lock has expired."""
-    lead = load_recipe("Elect a leader and find it")["lead"]
-    tokens = []
-
-    def work(lock):
-        tokens.append(lock.fencing_token)
-        raise UnavailableError("no node responds") if len(tokens) == 1 else StoppedError
-
-    with Client(embedded.url) as client, pytest.raises(StoppedError):
-        lead(client, "outage", "address", work, interval_s=0.01)
-    assert tokens[0] == tokens[1]
 
 
 def test_a_deposed_leader_is_replaced(embedded: NodeProcess) -> None:

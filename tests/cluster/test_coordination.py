@@ -55,11 +55,28 @@ async function work(lock: Lock) {{
 }}
 await Promise.all([register(client, name, address, new AbortController().signal, {TTL_S}), lead(client, name, address, work, {TTL_S})]);
 """
+# These leaders have the default TTL, and print their fencing token after each write.
+PYTHON_LEADER = """
+import sys
+from kvcore.client import Client
+from tests.api.test_recipes import load_recipe
+
+def work(lock):
+    client.put("work", 1)
+    print(lock.fencing_token, flush=True)
+
+client = Client(sys.argv[1])
+load_recipe("Elect a leader and find it")["lead"](client, "job", "address", work)
+"""
+TYPESCRIPT_LEADER = """
+const client = new Client(process.argv[2]!);
+await lead(client, "job", "address", (lock) => client.put("work", 1).then(() => console.log(lock.fencingToken)));
+"""
 
 
 @pytest.fixture(scope="module")
 def application(tmp_path_factory):
-    """Provide a folder with the TypeScript client and the program."""
+    """Provide a folder with the TypeScript client and the programs."""
     folder = tmp_path_factory.mktemp("coordination") / "application"
     folder.mkdir()
     run("npm init --yes", folder)
@@ -67,6 +84,7 @@ def application(tmp_path_factory):
     page = (Path(__file__).parents[2] / "docs/use/typescript.md").read_text("utf-8")
     [recipes] = re.findall(r"### Recipes\n.*?```typescript\n(.*?)```", page, re.DOTALL)
     (folder / "main.mts").write_text(recipes + TYPESCRIPT)
+    (folder / "leader.mts").write_text(recipes + TYPESCRIPT_LEADER)
     return folder
 
 
@@ -171,3 +189,31 @@ def test_the_recipes_outlast_kills(service, application, tmp_path, language):
     assert acknowledged <= {(event, event) for event, _ in log}
     assert len(list(itertools.groupby(log, lambda each: each[1]))) >= 4, "fewer terms than take-overs"
     print(f"{len(log)} events")
+
+
+@pytest.mark.parametrize("language", ["python", "typescript"])
+def test_a_leader_keeps_its_lock_while_its_node_restarts(application, tmp_path, language):
+    """If the leader left the block, its release would fail, and nobody would lead until the lock has expired."""
+    program = [sys.executable, "-c", PYTHON_LEADER] if language == "python" else ["node", application / "leader.mts"]
+    tokens, warnings = tmp_path / "tokens", tmp_path / "warnings"
+    with ExitStack() as stack:
+        settings = {"store.sqlite.path": str(tmp_path / "kvcore.db"), "http.port": str(free_port())}
+        node = stack.enter_context(running_node(settings))
+        leader = subprocess.Popen(
+            [*program, node.url],
+            stdout=stack.enter_context(tokens.open("w")),
+            stderr=stack.enter_context(warnings.open("w")),
+            env=os.environ | ENVIRONMENT,
+            cwd=Path(__file__).parents[2],
+        )
+        stack.callback(leader.wait)
+        stack.callback(leader.kill)
+        wait_until(tokens.read_text, timeout_s=60, what="the leader works")
+
+        node.kill()
+        wait_until(lambda: node.address in warnings.read_text(), timeout_s=60, what="the work meets the outage")
+        before = tokens.read_text()
+        node.start()
+        wait_until(lambda: tokens.read_text() != before, timeout_s=60, what="the leader works again")
+
+    assert len(set(tokens.read_text().split())) == 1, warnings.read_text()
