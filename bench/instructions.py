@@ -43,6 +43,11 @@ _SETTINGS: Final = {  # Valgrind makes the node about 50 times slower
     "store.deadline_s": "7",
     "cache.max_staleness_s": "600",
 }
+_KVCTL_WITHOUT_HEARTBEATS: Final = (
+    "from unittest.mock import patch; from kvcore.cli import main;"
+    " patch('kvcore_queue_rabbitmq.connection._AMQP_HEARTBEAT_S', 0).start(); main()"
+)
+"""A node whose clock stands still sends no heartbeats, so RabbitMQ would close its connections within 15 seconds."""
 
 
 class Case(NamedTuple):
@@ -102,7 +107,8 @@ class CountedNode:
         compiler = find_executable("cc", package="gcc")
         self._run([compiler, "-O2", "-shared", "-fPIC", "-o", library, str(Path(__file__).with_name("clock.c"))])
         command = [find_executable("valgrind", package="valgrind"), "--tool=callgrind", "--instr-atstart=no"]
-        command += [self._vgdb[1], sys.executable, "-P", "-m", "kvcore.cli", "serve", f"--port={port}"]
+        program = ["-c", _KVCTL_WITHOUT_HEARTBEATS] if "queue" in settings else ["-m", "kvcore.cli"]
+        command += [self._vgdb[1], sys.executable, "-P", *program, "serve", f"--port={port}"]
         flags, passwords = split_settings(settings)
         command += flags
         headers = {"Authorization": f"Bearer {self._token}"}
